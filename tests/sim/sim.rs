@@ -1,5 +1,6 @@
 //! Runs the product's own `flow` in virtual time. A seed draws a history of each kind: [`boots`] of
-//! one node, and [`starts`] on two. The `invariants.rs` of each says what has to hold.
+//! one node, and [`starts`] on two. The `invariants.rs` of each says what has to hold, and
+//! [`excuses`] counts the exceptions.
 //!
 //! ```sh
 //! cargo test --test sim -- --nocapture                             # the usual seeds
@@ -22,6 +23,7 @@ macro_rules! trace {
 
 mod boots;
 mod chance;
+mod excuses;
 #[allow(dead_code)]
 #[path = "../common/model.rs"]
 mod model;

@@ -16,11 +16,23 @@
 //! 6. Every guest that Proxmox VE alone starts safely also starts with the tool, unless a person
 //!    objected.
 //! 7. A guest's own script is skipped only while its pre-start is in effect, and only in a retry.
+//!
+//! Besides those in invariant 1, there are these exceptions. [`crate::excuses`] counts them all.
+//!
+//! - A guest is held back if another guest's config, of unknown age, names one of its disks.
+//! - A guest stays down if only its own script can open the way to its storage, and that script has
+//!   not done so. The service never sees such a storage come back, so it asks for no start.
+//!   This is no excuse if Proxmox VE alone starts the guest.
+//! - A start may fail in an outage that is too short for the service to notice. It may also fail
+//!   for a reason other than Ceph, which a start at a slightly different time would not have met.
+//! - After HA has run a guest once, a start that fails before the hook is left to HA.
+//! - Without the hook, nothing can call a start off once the service has asked for it.
 
 use super::HORIZON;
 use super::machine::{Guest, Machine, Task};
 use super::scenario::{FIRST, LONG_LATE_START, OtherConfig};
 use crate::chance::{NEVER, seconds};
+use crate::excuses::{self, Excuse};
 use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deferred_starts::hook::HookAnswer;
@@ -44,6 +56,7 @@ const LAST_ROUNDS: Duration = seconds(150);
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub violations: BTreeSet<String>,
+    pub excuses: BTreeSet<Excuse>,
     /// The guests whose pool came back, against which nobody objected, and that had no fault of
     /// their own; those of them that stayed down; and those that a doubtful config held back.
     pub guests: u64,
@@ -108,6 +121,7 @@ pub struct History {
     /// Whether the service has to look after it without such a promise.
     has_missed_ceph: bool,
     has_missed_short_outage: bool,
+    is_left_to_ha: bool,
     has_run: bool,
     started: Duration,
     /// Until when later guests have to wait after its deferred start (`up=`).
@@ -223,6 +237,7 @@ impl Machine {
             // After HA has run it once, nobody looks after a start that fails before the hook.
             history.has_missed_ceph |= is_long && !history.has_ever_run;
             history.has_missed_short_outage |= !is_long;
+            history.is_left_to_ha |= is_long && history.has_ever_run;
             // An outage that is shorter than two checks may not show as one, and use up a try.
             counts = until < begun + two_checks;
         }
@@ -447,6 +462,9 @@ impl Machine {
         } else if history.said != Some(CloseReason::BulkStartStopped) && history.started < asked {
             self.check_is_wanted(&history, asked, "started");
         }
+        if !plan.has_hook && (history.wish_before(begun).is_some() || history.has_run) {
+            self.outcome.excuses.insert(excuses::NO_HOOK_TO_CALL_OFF);
+        }
         if let (None, Some(deferred_at)) = (self.outcome.delay, history.deferred_at) {
             let served =
                 self.outages(vmid).iter().map(|outage| outage.end).filter(|end| *end <= now).max();
@@ -488,14 +506,14 @@ impl Machine {
                 self.violation("3: a deferred guest stays down, and nobody is told");
             }
             let is_in_use = plan.in_use_until > self.scenario.settings.watcher_grace * ALIVE_AFTER;
-            if is_pool_dead || history.was_objected_to || history.is_out_of_time || is_in_use {
+            if is_pool_dead || history.was_objected_to {
                 continue;
             }
             let has_fault = self.scenario.guests[(vmid - FIRST) as usize].own_failures > 0
                 || history.other_failures > 0
                 || !plan.in_use_until.is_zero();
             let is_held_back = plan.other_config == Some(OtherConfig::OfUnknownAge);
-            if !has_fault && plan.pool.is_some() {
+            if !has_fault && plan.pool.is_some() && !history.is_out_of_time {
                 self.outcome.guests += 1;
                 let count = match is_held_back {
                     true => &mut self.outcome.held_back,
@@ -503,21 +521,47 @@ impl Machine {
                 };
                 *count += u64::from(!history.has_ever_run);
             }
-            // HA gets one more chance, not three.
-            let tries = if plan.by_ha { 1 } else { 3 };
-            if history.has_run || is_held_back || history.tries >= tries {
+            if history.has_run {
                 continue;
             }
-            if history.deferred_at.is_some() {
-                self.violation("1: promised, and never started");
-            } else if history.has_missed_ceph && has_route {
-                self.violation("1: failed for want of Ceph, and never started");
-            } else if alone.history.has_started_safely && !history.has_ever_run {
-                // A start that comes a second later may meet a lock or the loss of quorum.
-                if !has_fault && !history.has_missed_short_outage {
-                    self.violation("6: it starts without the tool, but not with it");
+            let starts_alone = alone.history.has_started_safely && !history.has_ever_run;
+            let violation = if history.deferred_at.is_some() {
+                "1: promised, and never started"
+            } else if history.has_missed_ceph && (has_route || !starts_alone) {
+                "1: failed for want of Ceph, and never started"
+            } else if starts_alone {
+                "6: it starts without the tool, but not with it"
+            } else {
+                if history.is_left_to_ha {
+                    self.outcome.excuses.insert(excuses::LEFT_TO_HA);
                 }
-            }
+                continue;
+            };
+            // HA gets one more chance, not three.
+            let tries = if plan.by_ha { 1 } else { 3 };
+            let excuse = if history.is_out_of_time {
+                excuses::OUT_OF_TIME
+            } else if is_in_use {
+                excuses::DISK_STAYS_IN_USE
+            } else if is_held_back {
+                excuses::HELD_BACK
+            } else if history.tries >= tries {
+                excuses::TRIES_USED_UP
+            } else if history.deferred_at.is_some() || history.has_missed_ceph && has_route {
+                self.violation(violation);
+                continue;
+            } else if !starts_alone {
+                excuses::NO_ROUTE
+            } else if has_fault {
+                // A start that comes a second later may meet a lock or the loss of quorum.
+                excuses::OTHER_FAULT
+            } else if history.has_missed_short_outage {
+                excuses::SHORT_OUTAGE_MISSED
+            } else {
+                self.violation(violation);
+                continue;
+            };
+            self.outcome.excuses.insert(excuse);
         }
         // HA restarts a VM for as long as its pool is dead, and each start may begin a new service.
         let is_restarted = |vmid: u32| {

@@ -11,6 +11,7 @@ mod scripts;
 mod systemd;
 mod world;
 
+use crate::excuses::ExcuseCounts;
 use crate::scheduler::{self, Scheduler};
 use crate::seeds::play_all;
 use invariants::Outcome;
@@ -43,8 +44,10 @@ fn play(scheduler: &mut Scheduler, seed: u64, is_traced: bool) -> Outcome {
 fn no_history_breaks_an_invariant() {
     let mut scheduler = Scheduler::default();
     let (mut guests, mut left_down, mut held_back, mut delays) = (0, 0, 0, Vec::new());
+    let mut excuses = ExcuseCounts::default();
     let boots = play_all("boots", USUAL_SEEDS, |seed, is_traced| {
         let outcome = play(&mut scheduler, seed, is_traced);
+        excuses.add_history(&outcome.excuses);
         guests += outcome.guests;
         left_down += outcome.left_down;
         held_back += outcome.held_back;
@@ -63,4 +66,5 @@ fn no_history_breaks_an_invariant() {
     if boots >= 1000 {
         assert!(delays.len() as u64 > boots / 4 && median <= 5.0);
     }
+    excuses.assert_usual(boots);
 }

@@ -48,6 +48,8 @@ pub struct Cluster {
     pub is_calm: bool,
     /// What the invariants know of each run of the tool.
     pub witnesses: BTreeMap<Pid, Witness>,
+    /// The runs of the tool that were killed.
+    pub killed_runs: BTreeSet<Pid>,
     /// The images whose last `rbd map` by the tool on a node has not ended by itself.
     pub maps_in_doubt: BTreeSet<(HostId, ImageId)>,
     /// The features whose record was removed while a run of the other node was turning them off.
@@ -178,6 +180,7 @@ impl Cluster {
             meddlings: Vec::new(),
             is_calm: false,
             witnesses: BTreeMap::new(),
+            killed_runs: BTreeSet::new(),
             maps_in_doubt: BTreeSet::new(),
             lost_records: BTreeMap::new(),
             outcome: Outcome::default(),

@@ -10,6 +10,7 @@ use super::cluster::Cluster;
 use super::scenario::{Event, FIRST, HOSTS, HostId, ImageId, OUTSIDER, Scenario};
 use super::{Counts, total};
 use crate::chance::{NEVER, between, pick, rng_of, seconds};
+use crate::excuses::{self, Excuse};
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::settings::GuestSettings;
 use std::collections::BTreeSet;
@@ -206,4 +207,17 @@ pub fn compare(with_tool: &[Start], alone: &[Start], counts: &mut Counts) -> Opt
         }
     }
     None
+}
+
+/// Returns the excuses that [`compare`] needs for the same starts.
+pub fn excuses(with_tool: &[Start], alone: &[Start]) -> BTreeSet<Excuse> {
+    for (with_tool, alone) in with_tool.iter().zip(alone) {
+        if alone.is_harmful || alone.took.is_none() {
+            break;
+        }
+        if with_tool.has_unknown_reader && with_tool.took.is_none() {
+            return BTreeSet::from([excuses::UNKNOWN_READER]);
+        }
+    }
+    BTreeSet::new()
 }

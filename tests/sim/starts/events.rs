@@ -4,6 +4,7 @@ use super::ceph::{Handle, Program, WATCH_TIMEOUT};
 use super::scenario::{Event, Fact, HostId, ImageId, OUTSIDER};
 use super::{Process, pve, tool};
 use crate::chance::{NEVER, seconds};
+use crate::excuses;
 use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::rbd::features::Features;
 use std::collections::BTreeSet;
@@ -93,13 +94,22 @@ fn start_in_calm(p: &Process, vmid: u32) {
     let starter = if p.machine().rng.bool() { Starter::Person } else { Starter::Program };
     let (begun, is_clear) = (p.time(), !p.machine().has_silent_client(&disks, p.time()));
     // A killed run's device stays on its node if the guest moves, and forbids every change.
-    let is_mapped_elsewhere =
-        p.machine().devices(1 - node).any(|device| disks.contains(&device.handle.image));
+    let has_killed_runs_device = {
+        let cluster = p.machine();
+        let mut of_guest = cluster.devices(1 - node).filter(|it| disks.contains(&it.handle.image));
+        of_guest.any(|device| cluster.killed_runs.contains(&device.made_by))
+    };
     let started = pve::start(p, node, vmid, starter);
-    let has_time = is_clear && !is_mapped_elsewhere && p.time() < begun + seconds(45);
+    let no_repairs = if !is_clear || p.time() >= begun + seconds(45) {
+        Some(excuses::REPAIR_LEFT_OUT)
+    } else if has_killed_runs_device {
+        Some(excuses::DEVICE_OF_KILLED_RUN)
+    } else {
+        None
+    };
     // QEMU may have to wait for a dead client before its first write.
     p.pause(WATCH_TIMEOUT * 2);
-    p.check_start_in_calm(vmid, started, has_time);
+    p.check_start_in_calm(vmid, started, no_repairs);
 }
 
 fn happen(p: &Process, event: Event) {

@@ -14,6 +14,8 @@
 //! 12. A guest that starts safely without the tool starts with it, and every delay is one that the
 //!     manual names ([`super::comparison`]).
 //!
+//! [`crate::excuses`] counts how often each of the following exceptions applies.
+//!
 //! # Exceptions that no tool can avoid
 //!
 //! - **Ceph has no way to look and act at once.** A client that opens an image after a run's last
@@ -27,7 +29,7 @@
 //! - **A map may outlive its killed program,** so another device of that image may be taken for it.
 //! - **A device of a refused start may stay** if it cannot be unmapped: it is open, Ceph does not
 //!   answer, sysfs cannot be read, or another task has the guest. That of a killed run stays until
-//!   the next run on its own node.
+//!   the next run on its own node, and until then the other node cannot repair the image.
 //!
 //! # Exceptions that we have chosen
 //!
@@ -72,6 +74,7 @@ use super::scenario::{Fact, HostId, ImageId};
 use super::survey::image_named;
 use super::tool::Tool;
 use crate::chance::{NEVER, seconds};
+use crate::excuses::{self, Excuse};
 use crate::scheduler::Pid;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::facts::boot::Starter;
@@ -106,6 +109,7 @@ pub enum Work {
 #[derive(Default)]
 pub struct Outcome {
     pub violations: BTreeSet<String>,
+    pub excuses: BTreeSet<Excuse>,
     /// How often the things have happened that the invariants are about.
     pub counts: BTreeMap<&'static str, u64>,
     pub is_finished: bool,
@@ -176,6 +180,8 @@ struct Look {
     users: Vec<Handle>,
     /// The owner of its lock, if that was alive and had had a watch within the last 30 s.
     living_owner: Option<ClientId>,
+    /// Why a living owner that is not the `living_owner` may be fenced.
+    fence_excuse: Excuse,
     /// Whether the owner of its lock had no watch on it.
     is_owner_silent: bool,
     watchers: Vec<Handle>,
@@ -313,6 +319,29 @@ impl Witness {
             && cluster.watches_only_elsewhere(owner, now);
         is_fenced.then(|| "7: a start goes on that will fence a living client".to_owned())
     }
+
+    /// Returns the excuse for a start that goes on beside another writer of an image, if there is
+    /// such a writer and [`Self::harm_of_start`] finds no fault.
+    fn excuse_for_writer(
+        &self,
+        cluster: &Cluster,
+        image: ImageId,
+        now: Duration,
+    ) -> Option<Excuse> {
+        let writers = cluster.other_writers(self.node, self.vmid, image, now);
+        if writers.is_empty() || !cluster.writes(self.vmid, image) {
+            return None;
+        }
+        let look = self.looks.get(&image).filter(|look| look.has_read(&[Fact::Watchers]));
+        let Some(look) = look else { return Some(excuses::WATCHERS_UNREAD) };
+        if cluster.scenario.shares(image) && !look.features.contains(Features::EXCLUSIVE_LOCK) {
+            Some(excuses::SHARED_DISK)
+        } else if writers.iter().any(|writer| look.users.contains(writer)) {
+            Some(excuses::BEHIND_NAT)
+        } else {
+            Some(excuses::OPENED_AFTER_LOOK)
+        }
+    }
 }
 
 /// What the simulation tells the invariants.
@@ -368,6 +397,7 @@ impl Cluster {
     }
 
     pub fn note_kill(&mut self, pid: Pid) {
+        self.killed_runs.insert(pid);
         let is_changing = self.witness(pid).is_changing;
         self.outcome.count(if is_changing { "kills during a change" } else { "other kills" });
         if self.has_features_off(pid) {
@@ -426,6 +456,30 @@ impl Cluster {
             && (0..self.ceph.images.len()).any(watches)
     }
 
+    /// Returns the living clients that watch an image and may write to it, except the tool's, the
+    /// node's kernel and the guest's own QEMU there.
+    fn other_writers(&self, node: HostId, vmid: u32, image: ImageId, now: Duration) -> Vec<Handle> {
+        let mut writers = Vec::new();
+        for watcher in self.ceph.watchers(image, now) {
+            let client = &self.ceph.clients[watcher.client];
+            let is_own = client.host == node
+                && [Program::Kernel, Program::Qemu(vmid)].contains(&client.program);
+            let may_write = self.ceph.is_open(watcher) && !client.only_reads;
+            if may_write && !is_own && client.program != Program::Tool {
+                writers.push(watcher);
+            }
+        }
+        writers
+    }
+
+    /// Whether another client may write to a disk that the guest writes to.
+    pub fn has_other_writer(&self, node: HostId, vmid: u32, now: Duration) -> bool {
+        self.guest(vmid).disks.iter().any(|&image| {
+            !self.only_reads(Some(vmid), image)
+                && !self.other_writers(node, vmid, image, now).is_empty()
+        })
+    }
+
     /// Whether any process is left but the guests' QEMUs.
     pub fn is_busy(&self) -> bool {
         let qemus = self.guests.iter().flat_map(|guest| guest.qemu).flatten();
@@ -451,8 +505,10 @@ impl Tool<'_> {
             let watchers: Vec<Handle> = ceph.watchers(image, now).collect();
             let users: Vec<Handle> =
                 watchers.iter().copied().filter(|it| ceph.is_open(*it)).collect();
-            let users =
-                Vec::from_iter(users.into_iter().filter(|it| !self.is_behind(cluster, *it)));
+            let (behind, users): (Vec<Handle>, Vec<Handle>) =
+                users.into_iter().partition(|it| self.is_behind(cluster, *it));
+            let is_mistaken =
+                behind.iter().any(|it| ceph.clients[it.client].program != Program::Tool);
             let owner = ceph.images[image].owner;
             let was_heard = |client: &ClientId| {
                 let mut own = ceph.watches.iter().filter(|watch| watch.handle.client == *client);
@@ -464,6 +520,14 @@ impl Tool<'_> {
             };
             let living_owner = owner.filter(|owner| !self.gets_one_look(cluster, *owner, images));
             let living_owner = living_owner.map(|owner| owner.client).filter(was_heard);
+            let fence_excuse = match owner {
+                Some(owner) if was_heard(&owner.client) => excuses::ONE_LOOK_BY_HA,
+                Some(owner) if cluster.watches_only_elsewhere(owner, now) => {
+                    excuses::OTHER_IMAGES_UNSEEN
+                }
+                Some(_) => excuses::FENCED_WITHOUT_WATCH,
+                None => excuses::OPENED_AFTER_LOOK,
+            };
             let is_owner_silent = owner.is_some_and(|owner| !watchers.contains(&owner));
             let features = ceph.images[image].model.features;
             let last_start = cluster.hosts[self.node].last_starts.get(&self.vmid);
@@ -487,8 +551,19 @@ impl Tool<'_> {
                     && !is_excused
             };
             let writers = users.iter().filter(is_writer).copied().collect();
-            let look =
-                Look { at: now, unread, users, living_owner, is_owner_silent, watchers, features };
+            let look = Look {
+                at: now,
+                unread,
+                users,
+                living_owner,
+                fence_excuse,
+                is_owner_silent,
+                watchers,
+                features,
+            };
+            if is_mistaken {
+                cluster.outcome.excuses.insert(excuses::TAKEN_FOR_OTHER_RUN);
+            }
             let witness = cluster.witness(self.p.pid);
             if look.has_read(&[Fact::Watchers]) && witness.is_judged() {
                 witness.known.writers.insert(image, writers);
@@ -619,6 +694,7 @@ impl Tool<'_> {
     /// Invariants 7, 9 and 10, when the hook answers.
     pub fn check_answer<'a>(&self, goes_on: bool, reasons: impl Iterator<Item = &'a Finding>) {
         let (p, mut violations) = (self.p, Vec::new());
+        let mut used = BTreeSet::new();
         let mut cluster = p.machine();
         let (witness, disks) = (&cluster.witnesses[&p.pid], &cluster.guest(self.vmid).disks);
         let GuestSettings { deadline, watcher_grace, .. } = self.policy.settings;
@@ -628,19 +704,21 @@ impl Tool<'_> {
         let mut counts = vec![if goes_on { "starts that go on" } else { "refusals" }];
         for &image in disks.iter().filter(|_| goes_on) {
             violations.extend(witness.harm_of_start(&witness.known, &cluster, image, p.time()));
-            let has_time = p.time() + watcher_grace + TIME_TO_BREAK_LOCK < witness.begun + deadline;
-            // It changes nothing for a guest whose migration has not ended.
-            let is_excused = witness.saw_migration
-                || !cluster.writes(self.vmid, image)
-                || witness.has_looked_twice
-                || witness.was_blind
-                || witness.has_failed_change;
-            if has_time && !is_excused && self.has_quiet_stranger(&cluster, image) {
-                violations.push("7: a start goes on after one look at a lock's owner".to_owned());
+            used.extend(witness.excuse_for_writer(&cluster, image, p.time()));
+            if !witness.has_looked_twice && self.has_quiet_owner(&cluster, image) {
+                match self.excuse_for_one_look(&cluster, image) {
+                    Some(excuse) => drop(used.insert(excuse)),
+                    None => violations
+                        .push("7: a start goes on after one look at a lock's owner".to_owned()),
+                }
             }
-            let is_cut_off = cluster.hosts[self.node].cut_until > p.time();
-            if !witness.looks.contains_key(&image) && !witness.has_failed_reading && !is_cut_off {
-                violations.push("7: a start goes on without a look at its disk".to_owned());
+            if !witness.looks.contains_key(&image) {
+                let is_cut_off = cluster.hosts[self.node].cut_until > p.time();
+                if witness.has_failed_reading || is_cut_off {
+                    used.insert(excuses::IMAGE_UNREAD);
+                } else {
+                    violations.push("7: a start goes on without a look at its disk".to_owned());
+                }
             }
         }
         let reasons: Vec<&Finding> = reasons.filter(|_| !goes_on).collect();
@@ -672,15 +750,18 @@ impl Tool<'_> {
                     && reason.code == Code::MappingDead
                     && look.is_some_and(|look| look.unread.contains(&Fact::Mappings))
             };
-            let is_meant = |(image, cause): &(ImageId, Cause)| {
-                of_reason.is_none_or(|it| it == *image)
-                    && (Cause::of(reason.code) == Some(*cause) || may_be_fenced(*cause))
-            };
+            let of_image = witness.known.causes.iter();
+            let of_image = of_image.filter(|(image, _)| of_reason.is_none_or(|it| it == *image));
+            let causes: Vec<Cause> = of_image.map(|(_, cause)| *cause).collect();
             let is_of_map = matches!(
                 reason.code,
                 Code::MapFailed | Code::ClusterUnreachable | Code::NodeClientBlocklisted
             );
-            if !(witness.known.causes.iter().any(is_meant) || is_of_map && witness.has_failed_map) {
+            let is_true = Cause::of(reason.code).is_some_and(|cause| causes.contains(&cause))
+                || is_of_map && witness.has_failed_map;
+            if !is_true && causes.into_iter().any(may_be_fenced) {
+                used.insert(excuses::BUSY_CALLED_DEAD);
+            } else if !is_true {
                 violations
                     .push(format!("9: a start is refused for {}, which is not so", reason.code));
             }
@@ -690,6 +771,7 @@ impl Tool<'_> {
             }
         }
         counts.into_iter().for_each(|what| cluster.outcome.count(what));
+        cluster.outcome.excuses.append(&mut used);
         drop(cluster);
         violations.iter().for_each(|violation| p.violate(violation));
     }
@@ -713,26 +795,40 @@ impl Tool<'_> {
         is_repairable && !is_used && may_wait && !witness.was_thwarted
     }
 
-    /// Whether the last look found nobody at an image but the owner of its lock, which lives on
-    /// this node or at another address, and has only just lost its watch.
-    fn has_quiet_stranger(&self, cluster: &Cluster, image: ImageId) -> bool {
+    /// Whether the last look found a living owner of the lock that had only just lost its watch.
+    fn has_quiet_owner(&self, cluster: &Cluster, image: ImageId) -> bool {
         let look = cluster.witnesses[&self.p.pid].looks.get(&image);
-        let is_unused =
-            |look: &&Look| look.watchers.is_empty() && cluster.linked(self.node, image).is_none();
+        look.is_some_and(|look| look.is_owner_silent && look.living_owner.is_some())
+    }
+
+    /// Returns why a start may go on after only one look at such an owner, or `None` if it may not.
+    fn excuse_for_one_look(&self, cluster: &Cluster, image: ImageId) -> Option<Excuse> {
+        let witness = &cluster.witnesses[&self.p.pid];
+        let look = &witness.looks[&image];
+        let GuestSettings { deadline, watcher_grace, .. } = self.policy.settings;
+        let owner = &cluster.ceph.clients[look.living_owner.expect("the owner is quiet")];
+        let addresses = cluster.scenario.addresses;
+        let is_process_here = owner.host == self.node && owner.process.is_some() && owner.is_alive;
+        let may_have_exited = addresses[owner.host] == addresses[self.node] && !is_process_here;
+        let is_in_use = !look.watchers.is_empty() || cluster.linked(self.node, image).is_some();
         // Its last watch elsewhere may have ended between that look and the search.
-        let gets_one_look = cluster.ceph.images[image]
+        let is_failover = cluster.ceph.images[image]
             .owner
             .is_some_and(|it| self.gets_one_look(cluster, it, &cluster.guest(self.vmid).disks));
-        let owner = look.filter(is_unused).and_then(|look| look.living_owner);
-        let owner = owner.filter(|_| !gets_one_look);
-        let addresses = cluster.scenario.addresses;
-        owner.is_some_and(|owner| {
-            let host = cluster.ceph.clients[owner].host;
-            let is_process_here = host == self.node
-                && cluster.ceph.clients[owner].process.is_some()
-                && cluster.ceph.clients[owner].is_alive;
-            is_process_here || addresses[host] != addresses[self.node]
-        })
+        if is_failover {
+            Some(excuses::ONE_LOOK_BY_HA)
+        } else if is_in_use || may_have_exited {
+            Some(excuses::ONE_LOOK_LEFT_TO_QEMU)
+        } else if !cluster.writes(self.vmid, image) {
+            Some(excuses::ONE_LOOK_BY_READER)
+        } else if witness.saw_migration || witness.was_blind || witness.has_failed_change {
+            // The hook changes nothing for a guest whose migration has not ended.
+            Some(excuses::ONE_LOOK_IN_TROUBLE)
+        } else if self.p.time() + watcher_grace + TIME_TO_BREAK_LOCK >= witness.begun + deadline {
+            Some(excuses::ONE_LOOK_IN_A_HURRY)
+        } else {
+            None
+        }
     }
 
     /// Invariant 10: only a complete search is a first look at a lock's owner.
@@ -789,7 +885,9 @@ impl Tool<'_> {
         let is_excused =
             cluster.witnesses[&self.p.pid].has_failed_reading || cluster.runs(self.vmid, self.node);
         drop(cluster);
-        if is_left && !is_excused {
+        if is_left && is_excused {
+            self.p.excuse(excuses::DEVICE_NOT_UNMAPPED);
+        } else if is_left {
             self.p.violate("8: a refused start leaves a device mapped");
         }
     }
@@ -808,6 +906,10 @@ impl Process<'_> {
         self.machine().outcome.violations.insert(what.to_owned());
     }
 
+    pub fn excuse(&self, excuse: Excuse) {
+        self.machine().outcome.excuses.insert(excuse);
+    }
+
     /// Invariant 7, when the snippet answers for a hook that was killed.
     pub fn check_killed_hook(&self, hook: Pid, goes_on: bool) {
         let mut cluster = self.machine();
@@ -819,8 +921,13 @@ impl Process<'_> {
         let harm =
             |it: &ImageId| witness.harm_of_start(&witness.surveyed, &cluster, *it, self.time());
         let harm = cluster.guest(witness.vmid).disks.iter().find_map(harm);
+        let has_writer = cluster.has_other_writer(witness.node, witness.vmid, self.time());
         drop(cluster);
-        harm.inspect(|harm| self.violate(&format!("{harm}, after its hook was killed")));
+        match harm {
+            Some(harm) => self.violate(&format!("{harm}, after its hook was killed")),
+            None if has_writer => self.excuse(excuses::KILLED_BEFORE_LOOK),
+            None => {}
+        }
     }
 
     /// Invariant 7, when this process is about to change or map an image.
@@ -843,7 +950,20 @@ impl Process<'_> {
             Some(look) if look.users.iter().any(is_in_the_way) => {
                 "7: an image is changed or mapped while a client uses it"
             }
-            Some(_) => return,
+            Some(look) => {
+                let mut writers =
+                    cluster.other_writers(witness.node, witness.vmid, image, self.time());
+                writers.retain(|writer| !look.watchers.contains(writer));
+                let has_reader = look.users.iter().any(|user| cluster.ceph.is_open(*user));
+                drop(cluster);
+                if !writers.is_empty() {
+                    self.excuse(excuses::OPENED_AFTER_LOOK);
+                }
+                if has_reader && work == Work::BreakLock {
+                    self.excuse(excuses::LOCK_BESIDE_READER);
+                }
+                return;
+            }
         };
         drop(cluster);
         self.violate(violation);
@@ -853,22 +973,27 @@ impl Process<'_> {
     pub fn check_fence(&self, owner: Handle) {
         let mut cluster = self.machine();
         let client = &cluster.ceph.clients[owner.client];
-        if !client.can_write() || client.program == Program::Tool {
+        if !client.can_write() {
             return;
         }
-        let witness = cluster.witnesses.get(&self.pid);
-        let was_heard =
-            witness.is_some_and(|it| it.looks[&owner.image].living_owner == Some(owner.client));
-        let by = match self.program() {
-            _ if witness.is_some() => "the tool",
-            pve::QEMU => "QEMU",
-            pve::START => "Proxmox VE",
-            _ => return,
+        if client.program == Program::Tool {
+            cluster.outcome.excuses.insert(excuses::OWN_CLIENT_FENCED);
+            return;
+        }
+        let look = cluster.witnesses.get(&self.pid).map(|witness| &witness.looks[&owner.image]);
+        let was_heard = look.is_some_and(|look| look.living_owner == Some(owner.client));
+        let (by, excuse) = match (look, self.program()) {
+            (Some(look), _) => ("the tool", look.fence_excuse),
+            (None, pve::QEMU) => ("QEMU", excuses::FENCED_BY_OTHERS),
+            (None, pve::START) => ("Proxmox VE", excuses::FENCED_BY_OTHERS),
+            (None, _) => return,
         };
         *cluster.outcome.fenced.entry(by).or_default() += 1;
         drop(cluster);
         if was_heard {
             self.violate("7: a living client is fenced");
+        } else {
+            self.excuse(excuse);
         }
     }
 
@@ -886,10 +1011,12 @@ impl Process<'_> {
             Some(_) if witness.is_changing => {
                 "7: a device is unmapped that a start is about to open"
             }
-            _ if !is_by_tool && !is_of_guest && !is_in_doubt => {
-                "7: somebody else's device is unmapped"
+            _ if is_by_tool || is_of_guest => return,
+            _ if is_in_doubt => {
+                drop(cluster);
+                return self.excuse(excuses::MAP_IN_DOUBT);
             }
-            _ => return,
+            _ => "7: somebody else's device is unmapped",
         };
         drop(cluster);
         self.violate(violation);
@@ -897,7 +1024,8 @@ impl Process<'_> {
 
     /// Invariant 8: once the trouble is over, a guest starts at the first try, whatever happened
     /// before. Its images are then as Proxmox VE wants them, and it alone writes to them.
-    pub fn check_start_in_calm(&self, vmid: u32, started: TaskResult, has_time: bool) {
+    /// `no_repairs` is the excuse, if there is one, for leaving out repairs that it does not need.
+    pub fn check_start_in_calm(&self, vmid: u32, started: TaskResult, no_repairs: Option<Excuse>) {
         if !self.machine().has_tool {
             return;
         }
@@ -905,44 +1033,59 @@ impl Process<'_> {
             return self.violate(&format!("8: a guest does not start in the calm: {error}"));
         }
         let disks = self.machine().guest(vmid).disks.clone();
-        for id in disks {
-            let cluster = self.machine();
-            let (ceph, guest, plan) =
-                (&cluster.ceph, cluster.guest(vmid), cluster.scenario.images[id]);
-            let image = &ceph.images[id];
-            let (wanted, own) = if plan.by_kernel {
-                let device = cluster.linked(guest.node, id).map(|device| device.handle);
-                ((plan.features | Features::PVE) - Features::JOURNALING, device)
-            } else {
-                let is_own =
-                    |it: &Handle| ceph.clients[it.client].process == guest.qemu[guest.node];
-                (plan.features, ceph.watchers(id, self.time()).find(is_own))
-            };
-            let least = if has_time { wanted } else { wanted & plan.features };
-            // A reader does not wait for the watch of a killed run. The mark keeps what is owed.
-            let is_owed = !has_time && cluster.only_reads(Some(vmid), id);
-            let owed = image.records.features.as_ref().filter(|_| is_owed);
-            let least = owed.map_or(least, |off| least - off.features);
-            let lost = cluster.lost_records.get(&id);
-            let least = lost.map_or(least, |features| least - *features);
-            let is_sound = own.is_some_and(|own| ceph.lapses_at(own) == NEVER);
-            let violation = match () {
-                () if !wanted.contains(image.model.features)
-                    || !image.model.features.contains(least) =>
-                {
-                    "8: an image has the wrong features"
+        for image in disks {
+            let lost = self.machine().lost_records.get(&image).copied();
+            if self.fault_of_image(vmid, image, true, None).is_none() {
+                continue;
+            }
+            if let Some(fault) = self.fault_of_image(vmid, image, no_repairs.is_none(), lost) {
+                self.violate(fault);
+                continue;
+            }
+            match no_repairs {
+                Some(excuse) if self.fault_of_image(vmid, image, false, None).is_none() => {
+                    self.excuse(excuse);
                 }
-                () if !is_sound => "8: a guest runs on a client that is fenced or has no watch",
-                () if image.records.features.is_some() && !plan.by_kernel && !is_owed => {
-                    "8: features stay marked as taken off"
-                }
-                () if image.model.map_invalid && plan.objects <= 500 && has_time => {
-                    "8: the object map of a small image stays invalid"
-                }
-                () => continue,
-            };
-            drop(cluster);
-            self.violate(violation);
+                _ => self.excuse(excuses::RECORD_LOST),
+            }
+        }
+    }
+
+    /// Returns what is wrong with a running guest's image. `has_time` says whether its start could
+    /// make all repairs, and `lost` has the features whose record another node's run has removed.
+    fn fault_of_image(
+        &self,
+        vmid: u32,
+        id: ImageId,
+        has_time: bool,
+        lost: Option<Features>,
+    ) -> Option<&'static str> {
+        let cluster = self.machine();
+        let (ceph, guest, plan) = (&cluster.ceph, cluster.guest(vmid), cluster.scenario.images[id]);
+        let image = &ceph.images[id];
+        let (wanted, own) = if plan.by_kernel {
+            let device = cluster.linked(guest.node, id).map(|device| device.handle);
+            ((plan.features | Features::PVE) - Features::JOURNALING, device)
+        } else {
+            let is_own = |it: &Handle| ceph.clients[it.client].process == guest.qemu[guest.node];
+            (plan.features, ceph.watchers(id, self.time()).find(is_own))
+        };
+        let least = if has_time { wanted } else { wanted & plan.features };
+        // A reader does not wait for the watch of a killed run. The mark keeps what is owed.
+        let is_owed = !has_time && cluster.only_reads(Some(vmid), id);
+        let owed = image.records.features.as_ref().filter(|_| is_owed);
+        let least = owed.map_or(least, |off| least - off.features);
+        let least = lost.map_or(least, |features| least - features);
+        if !wanted.contains(image.model.features) || !image.model.features.contains(least) {
+            Some("8: an image has the wrong features")
+        } else if own.is_none_or(|own| ceph.lapses_at(own) != NEVER) {
+            Some("8: a guest runs on a client that is fenced or has no watch")
+        } else if image.records.features.is_some() && !plan.by_kernel && !is_owed {
+            Some("8: features stay marked as taken off")
+        } else if image.model.map_invalid && plan.objects <= 500 && has_time {
+            Some("8: the object map of a small image stays invalid")
+        } else {
+            None
         }
     }
 }

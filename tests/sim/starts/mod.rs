@@ -20,6 +20,7 @@ mod survey;
 mod tool;
 
 use crate::chance::seconds;
+use crate::excuses::ExcuseCounts;
 use crate::scheduler::{self, Scheduler};
 use crate::seeds::play_all;
 use cluster::Cluster;
@@ -94,6 +95,7 @@ fn no_history_breaks_an_invariant() {
     let (mut scheduler, mut counts) = (Scheduler::default(), Counts::new());
     let (mut fenced, mut fenced_alone) = (Counts::new(), Counts::new());
     let (mut more, mut fewer) = (0, 0);
+    let mut excuses = ExcuseCounts::default();
     let histories = play_all("starts", USUAL_SEEDS, |seed, is_traced| {
         let mut scenario = Scenario::draw(seed);
         // Among so many kinds of events, chance alone rarely restarts a killed QEMU in time.
@@ -112,6 +114,7 @@ fn no_history_breaks_an_invariant() {
         let mut outcome = cluster.outcome;
         outcome.violations.extend((!outcome.is_finished).then(|| "a run never ends".to_owned()));
         add(&mut counts, &outcome.counts);
+        excuses.add_history(&outcome.excuses);
         add(&mut fenced, &outcome.fenced);
         add(&mut fenced_alone, &alone.fenced);
         more += u64::from(total(&outcome.fenced) > total(&alone.fenced));
@@ -130,11 +133,13 @@ fn no_history_breaks_an_invariant() {
     }
     // The invariants also hold for a tool that does nothing, or a simulation without trouble.
     assert_frequent(EXPECTED, &counts, histories);
+    excuses.assert_usual(histories);
 }
 
 #[test]
 fn no_safe_start_is_refused_or_delayed_without_a_reason() {
     let (mut scheduler, mut counts) = (Scheduler::default(), Counts::new());
+    let mut excuses = ExcuseCounts::default();
     let histories = play_all("starts::no_safe_start", USUAL_SEEDS, |seed, is_traced| {
         let cluster = Cluster::new(Scenario::draw(seed).quiet(seed), seed);
         if is_traced {
@@ -143,8 +148,10 @@ fn no_safe_start_is_refused_or_delayed_without_a_reason() {
         let [alone, mut outcome] = [cluster.without_tool(seed), cluster]
             .map(|cluster| scheduler.run(cluster, HORIZON, is_traced, ("", events::play)).outcome);
         outcome.violations.extend(comparison::compare(&outcome.starts, &alone.starts, &mut counts));
+        excuses.add_history(&comparison::excuses(&outcome.starts, &alone.starts));
         outcome.violations
     });
     counts.iter().for_each(|(what, count)| println!("{count:8} {what} compared"));
     assert_frequent(COMPARED, &counts, histories);
+    excuses.assert_usual(histories);
 }

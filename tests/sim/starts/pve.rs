@@ -7,6 +7,7 @@ use super::cluster::{Device, Flock, Held};
 use super::scenario::{HOSTS, HostId, ImageId};
 use super::tool;
 use crate::chance::{NEVER, seconds};
+use crate::excuses;
 use crate::model::Step;
 use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::rbd::features::Features;
@@ -90,6 +91,8 @@ pub fn back_up(caller: &Process, node: HostId, vmid: u32, is_resumed: bool) -> T
         p.pause_between(5000, 20_000);
         if !is_resumed {
             clean_up(p, node, vmid);
+        } else if p.machine().has_other_writer(node, vmid, p.time()) {
+            p.excuse(excuses::RESUMED_BACKUP);
         }
         Ok(())
     })
