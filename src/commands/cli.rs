@@ -48,7 +48,8 @@ pub struct GlobalOptions {
     #[arg(long, short, global = true, hide = true, overrides_with = "verbose")]
     pub verbose: bool,
     /// Print nothing, and exit with 0 only if the command would still give the advice with this ID
-    #[arg(long, global = true, hide_short_help = true, value_name = "ID", display_order = 900)]
+    // Only the commands that we print use this.
+    #[arg(long, global = true, hide = true, value_name = "ID")]
     pub still_advised: Option<String>,
     /// Log progress to stderr at this level: off, error, warn, info, debug (debug shows every
     /// command)

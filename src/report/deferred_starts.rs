@@ -23,7 +23,7 @@ pub fn reason(finding: &Finding) -> String {
 
 /// The notice for a user who checks or tries to start a guest whose start is deferred.
 pub fn starts_later() -> &'static str {
-    "the guest will be started automatically as soon as Ceph serves its disks"
+    "the guest will be started automatically as soon as its disks are ready"
 }
 
 /// Returns why a guest will not be started, as a clause to follow a colon.
@@ -61,20 +61,27 @@ pub fn closed_line(vmid: u32, close_reason: &CloseReason) -> String {
 pub fn line(status: &BootStatus) -> String {
     let BootStatus { wanted, running, waiting, down, silent } = status;
     let mut line = format!("{running} of {wanted} guests that start at boot are running");
+    // The number of guests that wait for Ceph, by reason.
     let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut in_use = 0;
+    let mut ready = 0;
     for disks in waiting.values() {
-        if let DiskState::Away(reason) | DiskState::InUse(reason) = disks {
-            *reasons.entry(reason).or_default() += 1;
+        match disks {
+            DiskState::Away(reason) => *reasons.entry(reason).or_default() += 1,
+            DiskState::InUse(_) => in_use += 1,
+            DiskState::Ready => ready += 1,
         }
     }
-    let for_ceph: usize = reasons.values().sum();
     let most = reasons.iter().max_by_key(|(reason, guests)| (!reason.is_empty(), **guests));
     if let Some((reason, _)) = most {
-        line += &format!("; {} for Ceph", wait(for_ceph));
+        line += &format!("; {} for Ceph", wait(reasons.values().sum()));
         line.extend((!reason.is_empty()).then(|| format!(": {reason}")));
     }
-    if waiting.len() > for_ceph {
-        line += &format!("; {} to be started", wait(waiting.len() - for_ceph));
+    if in_use > 0 {
+        line += &format!("; {} for another client to let go of a disk", wait(in_use));
+    }
+    if ready > 0 {
+        line += &format!("; {} to be started", wait(ready));
     }
     line.extend((!down.is_empty()).then(|| format!("; down: {}", listed(down.keys()))));
     if !silent.is_empty() {
@@ -116,13 +123,15 @@ pub fn summary(status: &BootStatus, uptime: Duration) -> String {
 /// The mail to the administrator of a node whose guests have waited for some minutes.
 pub fn waiting_mail(node: &str, to: &str, status: &BootStatus) -> String {
     let subject = match status.waiting.len() {
-        1 => "1 guest waits for Ceph".to_owned(),
-        n => format!("{n} guests wait for Ceph"),
+        1 => "1 guest waits".to_owned(),
+        n => format!("{n} guests wait"),
     };
+    let is_ceph_away = status.waiting.values().any(DiskState::is_away);
+    let subject = subject + if is_ceph_away { " for Ceph" } else { " to be started" };
     let line = line(status);
     let guests = listed(status.waiting.keys());
     let body = format!(
-        "{line}. These guests will be started automatically as soon as Ceph serves their disks: \
+        "{line}. These guests will be started automatically as soon as their disks are ready: \
             {guests}."
     );
     mail::short(node, to, &subject, &body, LOG)
@@ -166,6 +175,14 @@ mod tests {
         assert_eq!(waiting(&["a", "b", "b"]), format!("{running}; 3 wait for Ceph: b"));
         assert_eq!(waiting(&["", "", "a"]), format!("{running}; 3 wait for Ceph: a"));
         assert_eq!(waiting(&[""]), format!("{running}; 1 waits for Ceph"));
+    }
+
+    #[test]
+    fn a_guest_whose_disk_is_in_use_does_not_wait_for_ceph() {
+        let waiting = [(101, DiskState::InUse("another client has the image open".to_owned()))];
+        let status = BootStatus { wanted: 1, waiting: waiting.into(), ..BootStatus::default() };
+        assert!(line(&status).ends_with("; 1 waits for another client to let go of a disk"));
+        assert!(!waiting_mail("pve1", "root", &status).contains("for Ceph"));
     }
 
     #[test]

@@ -19,12 +19,7 @@ pub fn hanging(head: &str, text: &str, width: Option<usize>) -> String {
     let indent = if begin + NARROWEST > width { BELOW } else { begin };
     let mut out = head.to_owned();
     let mut column = begin;
-    let mut quoted = false;
-    let words = text.split(|c| {
-        quoted ^= c == '`';
-        c == ' ' && !quoted
-    });
-    for (number, word) in words.enumerate() {
+    for (number, word) in words(text).into_iter().enumerate() {
         let length = console::measure_text_width(word);
         if column + usize::from(number > 0) + length > width && column > indent {
             out = format!("{}\n{:indent$}", out.trim_end(), "");
@@ -37,6 +32,16 @@ pub fn hanging(head: &str, text: &str, width: Option<usize>) -> String {
         column += length;
     }
     out
+}
+
+/// Splits a text at its spaces. A command between backticks is one word.
+pub fn words(text: &str) -> Vec<&str> {
+    let mut quoted = false;
+    text.split(|c| {
+        quoted ^= c == '`';
+        c == ' ' && !quoted
+    })
+    .collect()
 }
 
 /// Wraps each line separately, keeping its indent.

@@ -15,12 +15,13 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::world::RunEvent;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::{ActionReport, Change};
-use crate::rbd::findings::guard::{own_script, rechecked_script};
+use crate::rbd::findings::guard::{ScriptStep, own_script, rechecked_script};
 use crate::rbd::findings::inspection::shows;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, ShellLine, Trait};
 use crate::report::coloured;
 use crate::report::json::word;
 use crate::report::layout::{columns, comments, group_similar, hanging, listed, steps};
+use crate::report::same_problems::{same_problems, shared_advice};
 use crate::settings::ignore_once::joined;
 use crate::settings::{CLUSTER_FILE, OnError};
 use std::fmt::Write as _;
@@ -62,11 +63,12 @@ pub fn outcome(report: &GuestReport, detail: Detail, width: Option<usize>) -> St
 /// Formats a dry run: commands that can be pasted, and what repair cannot fix as shell comments.
 pub fn plan(report: &GuestReport, width: Option<usize>) -> String {
     let inner = width.map(|width| width.saturating_sub(2));
-    let commands = report.actions.iter().map(|planned| plain(&planned.action.command_line()));
+    let steps = report.actions.iter().map(|planned| ScriptStep::of_change(&planned.action));
     let source = format!("repair {}", report.survey.guest.vmid);
-    let commands = match needs_own_steps(&report.actions) {
-        true => own_script(&source, commands),
-        false => rechecked_script(&source, commands),
+    let commands = if needs_own_steps(&report.actions) {
+        own_script(&source, steps)
+    } else {
+        rechecked_script(&source, steps)
     };
     let is_left = |f: &Finding| f.severity > Severity::Note && f.remedy.actions.is_empty();
     let left = problems(report, true, is_left, inner).concat();
@@ -197,18 +199,6 @@ fn problems(
     let in_heading = gravest(&groups, report.verdict());
     let shown = groups.iter().enumerate().filter(|(_, group)| shown(group[0]));
     shown.map(|(number, group)| problem(group, images, in_heading != Some(number), width)).collect()
-}
-
-/// Groups findings that differ only in their disk and commands. Dead disks also differ in their
-/// devices, but have one remedy for the whole guest.
-fn same_problems<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<Vec<&'a Finding>> {
-    group_similar(findings, |one, other| {
-        let (a, b) = (&one.remedy, &other.remedy);
-        (one.code, one.severity, one.ignored) == (other.code, other.severity, other.ignored)
-            && one.summary == other.summary
-            && (one.detail == other.detail || one.code == Code::DiskDead)
-            && (a.kind, &a.text, &a.unrepaired) == (b.kind, &b.text, &b.unrepaired)
-    })
 }
 
 /// Returns the index of the problem that the heading names, or `None` if there is none.
@@ -350,7 +340,8 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
         RemedyKind::Wait => "to do: ",
     };
     let mut label = label;
-    for step in steps(&remedy.text) {
+    let advice = shared_advice(group);
+    for step in steps(&advice) {
         line(label, step);
         label = "       ";
     }
@@ -361,7 +352,7 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
         let mut commands: Vec<_> =
             group.iter().flat_map(|finding| &finding.remedy.commands).collect();
         commands.dedup();
-        commands.retain(|command| !remedy.text.contains(&format!("`{command}`")));
+        commands.retain(|command| !advice.contains(&format!("`{command}`")));
         out += &command_lines(&commands, width);
     }
     out
@@ -388,12 +379,32 @@ fn place(group: &[&Finding], images: bool) -> String {
         let image = finding.image.as_ref().filter(|_| images);
         Some(shown(&image.map_or(disk.clone(), |image| format!("{disk} ({image})"))))
     };
-    listed(group.iter().filter_map(disk))
+    let mut disks: Vec<String> = group.iter().filter_map(disk).collect();
+    // One disk can have the same problem twice, for example with two devices.
+    disks.dedup();
+    listed(disks)
 }
 
 /// Formats a finding on one line: disk, summary, detail and code.
 pub fn finding_line(finding: &Finding) -> String {
     sentence(finding.disk.as_deref(), &finding.summary, &finding.detail, finding.code.name())
+}
+
+/// Formats each problem on one line. If its disks differ in what was seen, the first stands for
+/// all.
+pub fn problem_lines<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for group in same_problems(findings) {
+        let first = group[0];
+        let detail = if group.iter().all(|finding| finding.detail == first.detail) {
+            first.detail.clone()
+        } else {
+            format!("for example, {}: {}", place(&[first], false), first.detail)
+        };
+        let disks = Some(place(&group, false)).filter(|disks| !disks.is_empty());
+        lines.push(sentence(disks.as_deref(), &first.summary, &detail, first.code.name()));
+    }
+    lines
 }
 
 /// `scsi0: the image does not exist in its pool (no image rbd/vm-516-disk-0) [image-missing]`

@@ -235,6 +235,35 @@ fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
     drop(target);
 }
 
+/// QEMU has a client for each disk, so the findings of its disks differ in their addresses.
+#[test]
+fn the_task_log_tells_a_problem_of_four_disks_once() {
+    let node = Node::on(Lab::own(&["--watch-timeout", "900"]));
+    node.write("/proc/sys/kernel/random/boot_id", "only\n");
+    let mut vm = Vm::new(&node);
+    (1..4).for_each(|_| vm.add_disk());
+    vm.start();
+
+    std::fs::remove_file(vm.pid_file()).unwrap();
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 1\n");
+    let refusal = vm.hook("pre-start").stderr;
+    node.write("/etc/rbd-preflight/config.yaml", "");
+    vm.kill();
+    let after_crash = vm.start();
+    println!("{refusal}\n{after_crash}");
+
+    assert_eq!(refusal.matches("[in-use-elsewhere]").count(), 1);
+    assert_eq!(refusal.matches("to do:").count(), 1);
+    for image in &vm.images {
+        let name = image.trim_start_matches("rbd/");
+        assert!(refusal.contains(&format!(" status {name}\n")), "{name}");
+    }
+    assert_eq!(after_crash.matches("[lock-stale]").count(), 1);
+    assert!(after_crash.contains("found: scsi0, scsi1, scsi2, scsi3: "));
+    assert!(after_crash.contains("left by the guest's own QEMU"));
+    assert_eq!(after_crash.matches("done: break the lock").count(), 4);
+}
+
 /// The next QEMU would fence the owner only with its first write, after firmware and boot loader.
 #[test]
 fn a_frozen_owner_never_writes_beside_the_next_qemu() {

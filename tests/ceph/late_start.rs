@@ -668,7 +668,7 @@ fn who_asks_for_a_guest_that_waits_is_told_that_it_starts_by_itself() {
     let vmid = boot.guest("order=1,up=0");
     boot.defer(&[vmid]);
     let id = vmid.to_string();
-    let later = "will be started automatically as soon as Ceph serves its disks";
+    let later = "will be started automatically as soon as its disks are ready";
     let check = boot.run(&program(), &["check", &id]);
     assert!(check.stdout.contains(later), "{check:?}");
     let start = boot.run(&program(), &["start", &id, "--yes", "--tries", "1", "--deadline", "5"]);

@@ -690,6 +690,15 @@ cases:
     finds: node-client-blocklisted
     when: hook
     survey: *incident
+  - name: node-client-blocklisted-under-a-guest-with-two-disks
+    finds: node-client-blocklisted
+    survey:
+      clusters: { "0": { known: { blocklist: { known: [*fenced] } } } }
+      node:
+        kernel: { mappings: { known: [*neighbour, { <<: *mapping, id: 4, image: vm-515-disk-1, image_id: 5df174b0dc51 }] } }
+        mapping_users:
+          "3": { holders: { known: [] }, guests: { "515": { known: true } } }
+          "4": { holders: { known: [] }, guests: { "515": { known: true } } }
   - name: node-client-blocklisted-and-left-over
     finds: node-client-blocklisted
     survey:
@@ -1866,6 +1875,18 @@ cases:
     survey:
       node: { whereabouts: { "10.0.0.12:0/1794231507": "node pve2" } }
       disks: { scsi1: { reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: in-use-elsewhere-by-another-nodes-kernel
+    finds: in-use-elsewhere
+    survey:
+      node: { whereabouts: { "10.0.0.12:0/1794231507": "node pve2" } }
+      disks: { scsi1: { reading: { found: { watchers: { known: [ { <<: *watcher, cookie: 18446462598732840961 } ] } } } } }
+  - name: in-use-elsewhere-on-a-fenced-node-with-a-client-for-each-disk
+    finds: in-use-elsewhere
+    survey:
+      node: { whereabouts: { "10.0.0.12:0/1794231507": "node pve2", "10.0.0.12:0/2204518836": "node pve2" } }
+      disks:
+        scsi0: { reading: { found: { watchers: { known: [ { <<: *watcher, address: "10.0.0.12:0/2204518836", client: 804513 } ] } } } }
+        scsi1: { reading: { found: { watchers: { known: [*watcher] } } } }
   - name: in-use-elsewhere-by-a-kernel-without-exclusive-lock
     finds: in-use-elsewhere
     survey:

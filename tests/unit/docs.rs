@@ -64,34 +64,36 @@ fn assert_generated(name: &str, text: &str) {
 fn the_findings_are_the_codes() {
     let mut text = format!("{HEAD}# What rbd-preflight finds\n\n");
     text.push_str(
-        "`check --json` uses these codes, and they never change. Each is listed under its usual \
-            severity; others that it can\n\
-         have are in brackets. `repair` does what the column \"what fixes it\" says if that is \
-         safe; the rest is up to you,\n\
-         and `check` says why. It gives more specific advice where it can. \
-         The column \"safe\" says when you can follow the advice without \
-         losing data or stopping a\n\
-         healthy guest; empty means at any time. \
-         If a condition is not met yet, `check` puts it first and leaves out the \
-         commands.\n\n\
-         A printed command that could do harm later checks its own condition first. It begins with \
-         `if`, or with a test\n\
-         such as `rbd-preflight check 516 --still-advised ID`, which repeats the check and exits \
-         with 0 only if that still\n\
-         gives the same advice. Otherwise the line says \"nothing was done\". Steps that depend on \
-         each other are joined\n\
-         with `&&`. The same holds for `doctor`, `keys` and the output of `--dry-run`. Where the \
-         advice begins with\n\
-         something that only you can find out, no command can check that for you.\n\n\
-         A script can run each entry of `commands` in JSON, and each line of `--dry-run`, with or \
-         without a shell:\n\
-         one that needs a shell is written as `bash -c '…'`. One that begins with `#` is a \
-         comment.\n",
+        "Look a code up here when you see it in brackets in a message, or in `check --json`. The \
+            codes never change.\n\
+         For a guest that does not start, [the guide](when-a-guest-does-not-start.md) explains \
+         more.\n\n\
+         - The codes are sorted by their usual severity. A code that can have another severity \
+         says so in brackets.\n\
+         - \"What fixes it\" is the general advice. `check` gives the advice and the commands for \
+         your case, and writes\n  \
+         `repair:` before a fix that the hook or `rbd-preflight repair` makes for you.\n\
+         - \"Safe\" says when you can follow the advice without losing data or stopping a healthy \
+         guest. If that cell is\n  \
+         empty, you can follow it at any time.\n\n\
+         The commands that `check` prints are safe to paste even an hour later. A command that \
+         could do harm by then\n\
+         first tests whether the advice still applies. If not, it stops with \"nothing was done\". \
+         That test cannot replace\n\
+         a step that the advice leaves to you, such as making sure that a host is off.\n",
     );
     for (severity, meaning) in [
-        (Severity::Unsafe, "The start would succeed and put data at risk. Exit code 4."),
-        (Severity::Blocker, "The start is certain to fail. Exit code 3."),
-        (Severity::Unknown, "It is not known whether the guest can start. Exit code 1."),
+        (
+            Severity::Unsafe,
+            "The start would succeed and put data at risk. `check` says `refused`, and exits \
+                with 4.",
+        ),
+        (
+            Severity::Blocker,
+            "The start is certain to fail. `check` says `blocked` or `repairable`, and exits \
+                with 3.",
+        ),
+        (Severity::Unknown, "It is not known whether the guest can start. `check` exits with 1."),
         (Severity::Warning, "The guest starts, but something is not as it should be."),
         (Severity::Note, "Worth knowing."),
     ] {
@@ -117,12 +119,19 @@ fn the_findings_are_the_codes() {
         }
     }
     text.push_str(
-        "\n## What `start --ignore` refuses\n\nA guest that starts despite one of these may \
-            lose its writes, or damage another client's:\n\n",
+        "\n## What `start --ignore` refuses\n\nYou cannot ignore these codes for a start, \
+            because the guest could lose its own writes, or destroy those of another client:\n\n",
     );
     for code in Code::all().filter(|code| code.risks_data()) {
         let _ = writeln!(text, "- `{code}`");
     }
+    text.push_str(
+        "\n## Running printed commands from a script\n\nIn JSON, each finding has its commands in \
+            `remedy.commands`. A script can run each of them unchanged.\n\
+         The same goes for each line that `--dry-run` prints. A command that needs a shell calls \
+         `bash -c '…'` itself, and\n\
+         a line that begins with `#` is a comment.\n",
+    );
     assert_generated("docs/findings.md", &text);
 }
 

@@ -411,6 +411,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("MonitorOutOfReach", Nowhere(ONLY_SHOWS)),
     ("MonitorHangs", Nowhere(ONLY_SHOWS)),
     ("UsedBehindNat", Nowhere(ONLY_SHOWS)),
+    ("PowerOffFencedNode", Nowhere("it names no command")),
     ("LookForMapping", Nowhere(ONLY_SHOWS)),
     ("PluginNotLoaded", Nowhere(ONLY_SHOWS)),
     ("CheckAllGuests", Nowhere(ONLY_SHOWS)),

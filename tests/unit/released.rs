@@ -1,8 +1,12 @@
 //! Checks the current program against the files that each release left on nodes and the output that
 //! it printed. `tests/release-data` generates this data.
 
+use clap::Parser;
+use clap::error::ErrorKind;
+use rbd_preflight::commands::cli::Cli;
 use rbd_preflight::journal::Journal;
 use rbd_preflight::journal::runs::runs;
+use rbd_preflight::rbd::findings::guard::STILL_ADVISED;
 use rbd_preflight::read::settings::load_settings;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, Settings};
 use rbd_preflight::sys::root::Root;
@@ -213,8 +217,12 @@ fn every_command_has_its_options() {
         for line in release.text("options").lines() {
             let (command, options) = line.split_once(' ').unwrap();
             let help = release.prints(&[command, "--help"]);
-            let known: BTreeSet<&str> =
+            let mut known: BTreeSet<&str> =
                 help.split(|c: char| c.is_whitespace() || c == ',' || c == '[').collect();
+            // Printed commands use this option, and the help does not show it.
+            let guarded = Cli::try_parse_from(["rbd-preflight", command, STILL_ADVISED, "0", "-h"]);
+            assert_eq!(guarded.unwrap_err().kind(), ErrorKind::DisplayHelp, "{command}");
+            assert!(known.insert(STILL_ADVISED), "the help of {command} shows {STILL_ADVISED}");
             let lost: Vec<&str> =
                 options.split(' ').filter(|option| !known.contains(option)).collect();
             assert!(lost.is_empty(), "{command} lost {lost:?}");

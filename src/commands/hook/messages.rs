@@ -57,24 +57,26 @@ pub fn tell_settings_problems(problems: &[Problem]) {
     say(&format!("settings: {first}{more}"));
 }
 
-/// Returns a callback that prints the events of a repair run. Ordinary maps are part of every
-/// start, so they are only counted in the summary line.
-pub fn event_printer() -> impl FnMut(RunEvent<'_>) {
-    let is_ordinary = |report: &ActionReport| {
-        report.done() && matches!(report.action.change, Change::Map { noshare: false, .. })
-    };
-    let mut last = None;
-    move |event| match event {
-        RunEvent::Changed(report) if is_ordinary(report) => {}
-        RunEvent::Found(finding) => {
-            let same = last.replace((finding.code, finding.detail.clone()));
-            match finding.disk.as_ref().filter(|_| same == last) {
-                Some(disk) => say(&format!("found: {disk}: the same [{}]", finding.code)),
-                None => say(&format!("found: {}", text::finding_line(finding))),
+/// Prints an event of a repair run.
+pub fn print_event(event: RunEvent<'_>) {
+    match event {
+        RunEvent::Changed(report) if is_ordinary_map(report) => {}
+        RunEvent::Found(findings) => {
+            for line in text::problem_lines(findings.iter().copied()) {
+                say(&format!("found: {line}"));
             }
         }
-        event => text::event(event).iter().for_each(|line| say(line)),
+        event => {
+            if let Some(line) = text::event(event) {
+                say(&line);
+            }
+        }
     }
+}
+
+/// Such a map is part of every start, so it is only counted in the summary line.
+fn is_ordinary_map(report: &ActionReport) -> bool {
+    report.done() && matches!(report.action.change, Change::Map { noshare: false, .. })
 }
 
 /// Prints that the guest may start, or why not. The blockers are left out if they equal `printed`.
@@ -125,8 +127,8 @@ fn tell_start(report: &GuestReport, took: Duration) {
     let (unread, others): (Vec<_>, Vec<_>) =
         serious.partition(|finding| finding.severity == Severity::Unknown);
     // The guest starts: one line is enough for what could not be read in time.
-    for finding in unread {
-        say(&text::finding_line(finding));
+    for line in text::problem_lines(unread) {
+        say(&line);
     }
     say_unwrapped(&described(others));
     let title = text::title(&report.survey.guest);

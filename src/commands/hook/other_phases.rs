@@ -10,7 +10,7 @@ use crate::change::session::{self, GuestSession};
 use crate::commands::cli::Hook;
 use crate::commands::hook::ending::Ending;
 use crate::commands::hook::load_settings_beside_guest;
-use crate::commands::hook::messages::{described, event_printer, say, say_unwrapped};
+use crate::commands::hook::messages::{described, print_event, say, say_unwrapped};
 use crate::commands::map_options::restore;
 use crate::diagnose::finding::Finding;
 use crate::facts::krbd::Mapping;
@@ -50,7 +50,7 @@ pub fn record_clients(root: &Root, options: &Hook, ending: &Ending) {
             let planned = if is_after_start { restoration.wanted(&survey) } else { Vec::new() };
             ending.unfinished.follow(RunEvent::Planned(&planned), &session.policy);
             image_meta::record_guest_clients(&session, &survey);
-            restore(&session, restoration.reason, &planned, event_printer());
+            restore(&session, restoration.reason, &planned, print_event);
         }
         Err(error) => log::warn!("the guest's clients were not recorded: {}", error_text(&error)),
     }

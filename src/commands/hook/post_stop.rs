@@ -3,7 +3,7 @@
 use crate::base::reading::error_text;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::Ending;
-use crate::commands::hook::messages::{event_printer, say, say_and_log};
+use crate::commands::hook::messages::{print_event, say, say_and_log};
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::maps_without_hook::start_by_hand;
@@ -17,6 +17,7 @@ use crate::plan::next_start::obstacles;
 use crate::rbd::action::ActionReport;
 use crate::rbd::findings::Advice;
 use crate::read::pve::{container, guest_flock};
+use crate::report::layout::group_similar;
 use crate::report::text;
 use crate::settings::policy::Policy;
 use std::time::Duration;
@@ -44,14 +45,13 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
     let vmid = session.guest.vmid.to_string();
     let by_hand = start_by_hand(&session.guest, policy);
     work.set_stopped(&session.guest, by_hand.unwrap_or(Advice::StartByToolIfItFails { vmid }));
-    let mut print = event_printer();
     let world = RealGuest::new(session, |event| {
         work.follow(event, policy);
         // What the next start does not need is only worth a line if it was done.
         let can_wait =
             |it: &ActionReport| !it.done() && !work.needed().changes.contains(&it.action);
         if !matches!(event, RunEvent::Changed(report) if can_wait(report)) {
-            print(event);
+            print_event(event);
         }
     });
     match RepairRun::new(&world, policy, deadlines).repair(Patience::Brief) {
@@ -76,10 +76,14 @@ fn tell_outcome(report: &GuestReport, policy: &Policy, work: &UnfinishedWork) {
         say_and_log(&format!(
             "{title}: the stop itself succeeded, but the next start {is} blocked"
         ));
-        for obstacle in obstacles {
-            let unrepaired = obstacle.remedy.unrepaired.as_ref();
+        let groups =
+            group_similar(obstacles, |one, other| one.remedy.unrepaired == other.remedy.unrepaired);
+        for group in groups {
+            let unrepaired = group[0].remedy.unrepaired.as_ref();
             let why = unrepaired.map(|why| format!("; not repaired: {why}")).unwrap_or_default();
-            say_and_log(&(text::finding_line(obstacle) + &why));
+            for line in text::problem_lines(group) {
+                say_and_log(&(line + &why));
+            }
         }
         let by_hand = start_by_hand(&report.survey.guest, policy);
         say_and_log(&by_hand.unwrap_or(Advice::StartByTool { vmid }).text());

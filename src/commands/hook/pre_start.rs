@@ -8,7 +8,7 @@ use crate::change::last_start::note_start;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::Ending;
 use crate::commands::hook::messages::{
-    describe_stoppers, event_printer, say, say_unwrapped, tell_decision,
+    describe_stoppers, print_event, say, say_unwrapped, tell_decision,
 };
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::Deadlines;
@@ -41,7 +41,6 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
 
     // The blockers that were printed last.
     let printed = RefCell::new(String::new());
-    let mut print = event_printer();
     let guest = RealGuest::new(session, |event| match event {
         RunEvent::Reasons(reasons) => ending.set_reasons(reasons, policy),
         RunEvent::Waits(report, longest) => {
@@ -49,7 +48,7 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
             say_unwrapped(&printed.borrow());
             say(&format!("checking again for up to {} s", longest.as_secs()));
         }
-        event => print(event),
+        event => print_event(event),
     });
     let mut run = RepairRun::new(&guest, policy, deadlines);
 

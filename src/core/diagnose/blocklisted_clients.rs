@@ -1,14 +1,15 @@
 //! Findings about this node's kernel clients that are on the OSD blocklist, one per client.
 
-use crate::base::reading::errno_text;
+use crate::base::reading::{Reading, errno_text};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::krbd_client_sharing::{KernelClientUse, clients, takes};
-use crate::diagnose::unmapping::{allow_unmap, gave_up, told, unmap, unmap_by_hand};
+use crate::diagnose::unmapping::{allow_unmap, gave_up, unmap, unmap_by_hand};
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::client::Sharing;
 use crate::facts::survey::Survey;
 use crate::rbd::action::Action;
 use crate::rbd::findings::{Advice, Code, Variant};
+use std::collections::BTreeMap;
 
 /// Findings about the dead kernel clients; `allowed` is whether anything may be unmapped.
 pub fn findings(survey: &Survey, allowed: &Result<(), String>) -> Vec<Finding> {
@@ -43,6 +44,68 @@ fn concern(survey: &Survey, client: &KernelClientUse<'_>, all: &[KernelClientUse
     perhaps.or(mapped).unwrap_or(Concern::Nothing)
 }
 
+/// Lists a dead client's devices, and names each guest once:
+/// `/dev/rbd0 rbd/vm-100-disk-0, /dev/rbd1 rbd/vm-100-disk-1 (guest 100, not running)`.
+fn devices_by_guest(survey: &Survey, client: &KernelClientUse<'_>) -> String {
+    let mut groups: Vec<(GuestsOfDevice, Vec<String>)> = Vec::new();
+    for mapping in &client.mappings {
+        let device = format!("/dev/rbd{} {}", mapping.id, mapping.spec());
+        let guests = guests_of(survey, mapping);
+        match groups.iter_mut().find(|(others, _)| *others == guests) {
+            Some((_, devices)) => devices.push(device),
+            None => groups.push((guests, vec![device])),
+        }
+    }
+    let mut parts = Vec::new();
+    for (guests, devices) in groups {
+        parts.push(format!("{} ({})", devices.join(", "), describe_guests(&guests, devices.len())));
+    }
+    parts.join("; ")
+}
+
+/// The guests whose configs name a device's image, and whether each of them runs.
+type GuestsOfDevice = BTreeMap<u32, Reading<bool>>;
+
+fn guests_of(survey: &Survey, mapping: &Mapping) -> GuestsOfDevice {
+    let users = survey.node.mapping_users.get(&mapping.id);
+    users.map(|users| users.guests.clone()).unwrap_or_default()
+}
+
+fn describe_guests(guests: &GuestsOfDevice, devices: usize) -> String {
+    if guests.is_empty() {
+        return "no known guest".to_owned();
+    }
+    let dead = if devices == 1 { "its disk is dead" } else { "these disks are dead" };
+    let described = guests.iter().map(|(vmid, running)| match running {
+        Reading::Known(true) => format!("guest {vmid}, running: {dead}"),
+        Reading::Known(false) => format!("guest {vmid}, not running"),
+        Reading::Unknown(_) => format!("guest {vmid}"),
+    });
+    Vec::from_iter(described).join(", ")
+}
+
+/// Says what keeps a dead client in use. The finding's detail lists the devices of running guests
+/// already, so this names only the guests.
+fn users_in_short(survey: &Survey, client: &KernelClientUse<'_>) -> String {
+    let mut users = Vec::new();
+    for mapping in &client.mappings {
+        let Err(why) = allow_unmap(survey, mapping) else { continue };
+        let user = match running_guest(survey, mapping) {
+            Some(vmid) => format!("guest {vmid} is running"),
+            None => why,
+        };
+        if !users.contains(&user) {
+            users.push(user);
+        }
+    }
+    users.join("; ")
+}
+
+fn running_guest(survey: &Survey, mapping: &Mapping) -> Option<u32> {
+    let mut guests = guests_of(survey, mapping).into_iter();
+    guests.find(|(_, running)| *running == Reading::Known(true)).map(|(vmid, _)| vmid)
+}
+
 /// Reports one dead client. It exists as long as any image is mapped through it, so either all are
 /// unmapped or none. They are unmapped only if a map for this guest would share the client.
 fn of_client(
@@ -52,10 +115,8 @@ fn of_client(
     allowed: &Result<(), String>,
 ) -> Finding {
     let until = client.entry.map(|entry| entry.until.as_str()).unwrap_or_default();
-    let through: Vec<String> =
-        client.mappings.iter().map(|mapping| told(survey, mapping)).collect();
     let told = client.told(all);
-    let through = through.join("; ");
+    let through = devices_by_guest(survey, client);
     let detail = format!("{told}, on the blocklist until {until}; mapped through it: {through}");
     let finding = Finding::new(Code::NodeClientBlocklisted, detail);
     let unmaps: Vec<Action> = client.mappings.iter().map(|mapping| unmap(mapping)).collect();
@@ -74,7 +135,8 @@ fn of_client(
             finding.told_as(Variant::UnmapDeadClient)
         }
         Concern::Taken => {
-            let why = format!("the dead client is still in use: {}", kept.join("; "));
+            let why =
+                format!("the dead client is still in use: {}", users_in_short(survey, client));
             finding.unrepaired(why).told_as(Variant::DeadClientReplaced { others })
         }
         Concern::Perhaps(why) => {

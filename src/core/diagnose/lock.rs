@@ -197,6 +197,15 @@ fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
             Some(WatcherLocation::Lost { by_reboot: false }) => Advice::LostWithItsProcess,
             Some(WatcherLocation::BehindNat) => Advice::UsedBehindNat,
             Some(WatcherLocation::Node { name, guests }) if guests.is_empty() => {
+                // HA moves the config away from a node that it has fenced. If the fence has failed,
+                // the guest still runs there.
+                let power_off = Advice::PowerOffFencedNode { node: name.clone() }.text();
+                if !texts.contains(&power_off) {
+                    texts.push(power_off);
+                }
+                if !watcher.is_kernel_client() {
+                    continue;
+                }
                 Advice::LookForMapping { host: name.clone(), vmid: vmid.to_string() }
             }
             None if watcher.is_kernel_client() => {

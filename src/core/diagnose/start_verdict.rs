@@ -375,7 +375,8 @@ impl<'a> StartVerdict<'a> {
         }
     }
 
-    /// Whether a failed reading may succeed the next time. It will not if this node lacks something.
+    /// Whether a failed reading may succeed the next time, which it cannot if this node lacks
+    /// something.
     fn may_read_later(self, survey: &Survey) -> bool {
         survey.is_unanswered()
             || self.failed_readings().any(|finding| !finding.code.has(Trait::OfThisNode))

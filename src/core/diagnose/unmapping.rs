@@ -12,21 +12,6 @@ use crate::settings::trigger::Trigger;
 /// The grace period in seconds after a map, during which the device may be about to be opened.
 const NEW_MAPPING_SECS: u64 = 10;
 
-/// `/dev/rbd0 rbd/vm-100-disk-0 (guest 100, running)`.
-pub fn told(survey: &Survey, mapping: &Mapping) -> String {
-    let spec = mapping.spec();
-    let guests =
-        survey.node.mapping_users.get(&mapping.id).into_iter().flat_map(|users| &users.guests);
-    let guests = guests.map(|(vmid, running)| match running {
-        Reading::Known(true) => format!("guest {vmid}, running: its disk is dead"),
-        Reading::Known(false) => format!("guest {vmid}, not running"),
-        Reading::Unknown(_) => format!("guest {vmid}"),
-    });
-    let guests: Vec<String> = guests.collect();
-    let named = if guests.is_empty() { "no known guest".to_owned() } else { guests.join(", ") };
-    format!("/dev/rbd{} {spec} ({named})", mapping.id)
-}
-
 /// The unmap of a device, which needs no storage.
 pub fn unmap(mapping: &Mapping) -> Action {
     let target = Target {

@@ -1,5 +1,6 @@
 //! Identifies clients that are provably dead because this node has rebooted or their QEMU has
-//! exited. Ceph keeps such a client's watch for 30 s, and its lock until it is broken. Does no I/O.
+//! exited. Ceph keeps such a client's watch for 30 s, and its lock until it is broken. After a
+//! power cut of the whole cluster, the 30 s begin when the image is first accessed. Does no I/O.
 //!
 //! The client's address proves nothing: it may have been reused, or belong to another program. But
 //! the hook records in the image metadata which client the guest used, on which machine, in which

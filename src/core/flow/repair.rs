@@ -362,15 +362,17 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         findings
     }
 
-    /// Reports each finding that is about to be repaired, once per check.
+    /// Reports the findings that are about to be repaired, each only once in a check.
     fn announce(&self, findings: &[Finding], check: &mut CheckProgress) {
+        let mut new = Vec::new();
         for finding in findings {
             let is_repaired =
                 finding.remedy.kind == RemedyKind::Automatic && finding.severity > Severity::Note;
             if is_repaired && check.announced.insert((finding.code, finding.disk.clone())) {
-                self.world.report(RunEvent::Found(finding));
+                new.push(finding);
             }
         }
+        self.world.report(RunEvent::Found(&new));
     }
 
     /// Executes a plan: all changes of map options in parallel, then all unmaps, then the other

@@ -167,8 +167,8 @@ pub enum RunEvent<'a> {
     Diagnosed(&'a Survey, &'a [Finding]),
     /// The changes that are still to be made, after each survey.
     Planned(&'a [Action]),
-    /// This finding is going to be repaired.
-    Found(&'a Finding),
+    /// These findings are going to be repaired.
+    Found(&'a [&'a Finding]),
     /// The next change waits this long to recheck a client that seems dead.
     SecondLook(Duration),
     /// A change was made, or why it was not.

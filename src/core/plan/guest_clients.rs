@@ -164,7 +164,8 @@ fn qemu_client(
     })
 }
 
-/// Returns the watcher whose cookie is in QEMU's memory, if there is exactly one, with that process.
+/// Returns the watcher whose cookie is in QEMU's memory, if there is exactly one, and QEMU's
+/// process.
 fn only_watcher_in_qemu<'a>(
     survey: &'a Survey,
     disk: &DiskFacts,

@@ -3,6 +3,9 @@
 //! librbd takes an option from the image, else from the pool, else from its client
 //! (`ImageCtx::apply_metadata`). QEMU sets its client's `rbd_cache` by the disk's cache mode, so
 //! that option has no effect in ceph.conf or on the monitors. It does not set the others.
+//!
+//! For the persistent write log, the tests cover only the reading of its option and its feature,
+//! because Debian does not build the plugin.
 
 use crate::base::reading::{Errno, OrFailure, Reading};
 use crate::facts::ceph::image::LibrbdCache;

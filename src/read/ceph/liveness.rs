@@ -3,6 +3,9 @@
 //! A timeout cannot do that: authenticating and opening an image take dozens of round trips. But
 //! every daemon sends its banner as soon as it accepts a connection, so a slow cluster shows signs
 //! of life long before it serves an image.
+//!
+//! Monitors in an election and OSDs whose placement groups are peering also send their banner.
+//! Such a cluster counts as slow, and can hold up the boot for up to `connect_timeout`.
 
 use crate::facts::ceph::mon_probe::{ProbeAnswer, Protocol};
 use crate::facts::ceph::mon_reachability::{Host, ResolvedHost};

@@ -49,6 +49,7 @@ pub enum Question<'a> {
     Status,
     Jobs,
     /// The drives with their counters, but without their images.
+    /// Proxmox VE's pvestatd asks this too.
     BlockStats,
     /// The names of the block nodes, and how they are linked.
     BlockGraph,

@@ -308,6 +308,9 @@ impl BlockGraph {
 
     /// Whether a drive uses a protocol's node without `raw` above it, as after a live restore with
     /// `-drive`. `query-block` then reads the image's data too.
+    ///
+    /// `query-block` describes each drive's top node, and descends only through filters and backing
+    /// files. A `raw` node asks librbd for the list of snapshots, but reads no data.
     pub fn has_drive_without_format(&self) -> bool {
         let mut drives = self.edges.iter().filter(|edge| edge.name == "root");
         drives.any(|drive| self.edges.iter().all(|edge| edge.parent != drive.child))

@@ -20,6 +20,7 @@ pub fn start_config(kind: Kind, config: &GuestConfig, start: WhichStart) -> Gues
     // Saved memory fits only the machine version that it was saved from.
     let saved_from = match start {
         _ if resumes => Some(&config.main),
+        // The volume with the snapshot's saved memory is not checked. That is left to Proxmox VE.
         WhichStart::Rollback => of_vm("parent").and_then(|name| snapshot(config, name)),
         WhichStart::Next | WhichStart::Begun => None,
     };

@@ -1,5 +1,8 @@
 //! Finds the disks that pause a VM on an I/O error (`werror=stop,rerror=stop`) instead of reporting
 //! it to the guest, from the VM's config and from QEMU's command line.
+//!
+//! `efidisk0` does not take these options. HA counts a paused VM as running
+//! (`PVE::HA::Resources::PVEVM`).
 
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{Guest, Role};

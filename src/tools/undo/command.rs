@@ -19,7 +19,7 @@ use crate::node::guest::RealGuest;
 use crate::plan::order::plan;
 use crate::rbd::action::{ActionReport, ActionResult, Target};
 use crate::rbd::findings::Advice;
-use crate::rbd::findings::guard::rechecked_script;
+use crate::rbd::findings::guard::{ScriptStep, rechecked_script};
 use crate::report::layout::{comments, group_similar, hanging, lines, listed};
 use crate::report::text;
 use crate::sys::root::Root;
@@ -129,8 +129,8 @@ fn planned(image: &ImageUndo) -> &[crate::rbd::action::Action] {
 
 /// Formats the dry run: commands that can be pasted, and everything else as shell comments.
 fn plan_lines(title: &str, run: &str, images: &[ImageUndo]) -> String {
-    let commands = images.iter().flat_map(planned).map(|action| plain(&action.command_line()));
-    let commands = rechecked_script(&format!("undo {}", quoted(run)), commands);
+    let steps = images.iter().flat_map(planned).map(ScriptStep::of_change);
+    let commands = rechecked_script(&format!("undo {}", quoted(run)), steps);
     let mut remarks = words(images);
     if commands.is_empty() {
         remarks.push("nothing will be changed".to_owned());

@@ -360,7 +360,9 @@ impl GuestWorld for Tool<'_> {
                 }
                 self.reasons.replace(reasons.to_vec());
             }
-            RunEvent::Found(finding) => trace!(p, "is going to repair {}", finding.code),
+            RunEvent::Found(findings) => {
+                findings.iter().for_each(|it| trace!(p, "is going to repair {}", it.code));
+            }
             RunEvent::SecondLook(wait) => {
                 trace!(p, "waits {wait:.1?} for a second look");
                 self.check_second_look(wait);

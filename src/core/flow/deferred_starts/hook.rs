@@ -58,7 +58,7 @@ fn start_at_boot<R>(
         wait_for_service(world).then_some(())?;
         // The note repeats the first guest's reason, since that is what all of them wait for.
         defer::<R>(world, vmid, note.reason.clone())?;
-        let why = format!("guest {first} comes first, and had to wait for Ceph ({})", note.reason);
+        let why = format!("guest {first} comes first, and had to wait ({})", note.reason);
         return Some(HookAnswer::Deferred(why));
     }
     let (disks, report) = check(Patience::Brief);

@@ -4,6 +4,9 @@
 //! Only the image reveals such a client. Its watcher disappears as soon as it is blocklisted, but
 //! it keeps the lock until another client writes, so the lock proves that no other client has
 //! written.
+//!
+//! Through a fenced client, every request fails at once with error 108, including flushes. One that
+//! waits for the image's lock fails within four seconds (Ceph 16, 18 and 20).
 
 use crate::base::reading::Reading;
 use crate::diagnose::image::ImageCase;

@@ -5,6 +5,11 @@
 //!
 //! The state is reread before each step and alone determines the steps, so the next run can resume
 //! one that was killed.
+//!
+//! Through a fenced kernel client, every read, write and discard fails within seconds, even one
+//! that waits for the image's lock. A flush succeeds, because krbd has nothing to flush. The device
+//! can be unmapped once no process has it open (Linux 6.1, 6.12 and 7.2, with and without
+//! `exclusive-lock`).
 
 pub mod disk_swap;
 mod librbd;

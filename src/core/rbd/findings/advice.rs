@@ -185,6 +185,9 @@ advice! {
     UsedBehindNat Anytime
         "Ceph sees every host behind the NAT at this address, so look for the client on all of \
             them. Do not put it on the OSD blocklist: it may be a running guest";
+    PowerOffFencedNode { node } MadeSure
+        "If HA has fenced {node} and that node is still on, the guest may still be running there: \
+            power {node} off";
     LookForMapping { host, vmid } Anytime
         "The image may just have been left mapped: `rbd device list` on {host} shows that, and \
             `rbd-preflight check {vmid}` there says what to do";
@@ -223,11 +226,11 @@ advice! {
         "QEMU breaks the lock when it first writes to the disk";
     // For object maps that are flagged invalid, or newer than one that is.
     NextStartRebuilds ImageClosed
-        "rebuild the object map, after those of any flagged snapshots, oldest first; the next \
-            start does that";
+        "rebuild the object map (but first those of any flagged snapshots, from the oldest \
+            on); the next start does that";
     OnlyRepairRebuilds { vmid, why } ImageClosed
-        "rebuild the object map, after those of any flagged snapshots, oldest first; only \
-            `rbd-preflight repair {vmid}` does that, because {why}";
+        "rebuild the object map (but first those of any flagged snapshots, from the oldest \
+            on); only `rbd-preflight repair {vmid}` does that, because {why}";
     RebuildByHand { closed } MadeSure
         "Make sure that {closed}. Then rebuild the maps with the command below, which takes the \
             oldest snapshot first and the image last. If it fails, run it again before you start \

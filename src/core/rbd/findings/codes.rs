@@ -172,7 +172,8 @@ codes! { findings {
         "Correct `namespace` in storage.cfg. If the namespace was deleted, create it again and \
             restore its images from backups";
     PoolErasureCoded "pool-erasure-coded" Blocker was ImageMissing
-        "the storage's own pool is erasure coded, and such a pool can only hold the data of images"
+        "the storage's own pool is erasure coded, and such a pool cannot hold the metadata of \
+            images"
         Anytime
         "set a replicated pool as the storage's `pool`, and the erasure-coded one as its \
             `data-pool`";
@@ -229,9 +230,9 @@ codes! { findings {
         "this node's kernel cannot use the type of key that the storage's user has"
         Anytime
         "Boot Linux 7.0 or later, or let `rbd-preflight keys renew` give the storage a new user \
-            with a key of type aes, which the monitors have to allow (CVE-2025-30156). Running \
-            guests keep using the old user until their next start or live migration, so leave that \
-            user and its key alone until then";
+            with a key of type aes. The monitors have to allow that type, which is less secure \
+            (CVE-2025-30156). Running guests keep using the old user until their next start or \
+            live migration, so leave that user and its key alone until then";
     CephConfMissing "ceph-conf-missing" Blocker was ClusterAuthFailed
         "the storage's ceph.conf is missing; QEMU and rbd need it too"
         Anytime
@@ -264,9 +265,9 @@ codes! { findings {
     MonhostDropped "monhost-dropped" Warning
         "Proxmox VE ignores the storage's `monhost` line and uses this node's own cluster instead"
         MadeSure
-        "Make sure that this line names the cluster with the storage's images: once the line is \
-            correct, Proxmox VE uses that cluster. Then write addresses or names without protocol \
-            and nonce, separated by commas: `monhost 10.0.0.1,10.0.0.2:6789`";
+        "Make sure that the storage's images are in the cluster that this line names, because \
+            Proxmox VE uses that cluster once the line is correct. Then write addresses or names \
+            without protocol and nonce, separated by commas: `monhost 10.0.0.1,10.0.0.2:6789`";
     MonitorPortWrong "monitor-port-wrong" Blocker/Unknown/Warning/Note {MayExplain}
         was ClusterUnreachable
         "every configured monitor address has the wrong port for its protocol (v1 or v2)"
@@ -279,7 +280,7 @@ codes! { findings {
             any client"
         Anytime
         "Start the missing monitors (`systemctl start ceph-mon.target` on their nodes), or repair \
-            the network to them; `check` says which, by the error of each";
+            the network to them; `check` shows the error for each monitor";
     OsdsSilent "osds-silent" Blocker {AwaitsCluster MayAnswerLater}
         was ClusterUnreachable
         "the cluster's monitors answer, but some or all of its OSDs do not, so the image cannot \
@@ -336,8 +337,9 @@ codes! { findings {
         "this node's address is on the OSD blocklist, so Ceph rejects every client on it"
         Anytime
         "Find out who put it there and why (an administrator, a fence agent). Until the entry \
-            expires or is removed, the guest can only start on another node. Stop it here first: \
-            once the entry is gone, this node can write again";
+            expires or is removed, the guest can only start on another node. If it still runs \
+            here, stop it before you start it there, because this node can write again once the \
+            entry is gone";
     ClusterPaused "cluster-paused" Blocker {AwaitsCluster} was ClusterUnreachable
         "the Ceph cluster is paused, as is done for a planned power-off; every start would hang"
         MadeSure
@@ -401,7 +403,8 @@ codes! { findings {
     ObjectMapInvalid "object-map-invalid" Warning
         "the object map is flagged invalid and therefore not used; only a rebuild fixes that"
         ImageClosed
-        "rebuild the object map, after those of any flagged snapshots, oldest first";
+        "rebuild the object map (but first those of any flagged snapshots, from the oldest \
+            on)";
     ObjectMapIncomplete "object-map-incomplete" Unsafe/Warning {RisksData}
         "the image's object map lacks data that the guest has written: after the next start, and \
             in snapshots, backups and clones, that data reads as zeros"
@@ -410,8 +413,8 @@ codes! { findings {
             make new backups and clones: the latest ones may contain zeros instead of the guest's \
             data";
     FeatureReset "feature-reset" Note
-        "last resort: disable exclusive-lock, object-map and fast-diff, enable them again, and \
-            rebuild the object map"
+        "`start` has failed to open the disks, so as a last resort it disables exclusive-lock, \
+            object-map and fast-diff, enables them again, and rebuilds the object map"
         ImageClosed
         "reset the features";
     DeepFlattenMissing "deep-flatten-missing" Note {NeedsNothing Quiet}
@@ -438,8 +441,8 @@ codes! { findings {
     DataPoolMissing "data-pool-missing" Blocker {RisksData}
         "the pool with the image's data is gone; the image can be opened, but every read fails"
         Anytime
-        "Find out which pool it was. Only a backup brings the data back, or the pool itself if it \
-            still exists in another cluster";
+        "Find out which pool it was. Unless that pool still exists in another cluster, only a \
+            backup brings the data back";
     UnwrittenCache "unwritten-cache" Unsafe {RisksData}
         "the image's last writes are in a persistent write-back cache on another host, not yet in \
             the cluster"
@@ -500,8 +503,8 @@ codes! { findings {
         "If that client has just crashed, Ceph drops it within 30 s. If it is alive, stop it where \
             it runs, then start the guest";
     InUseAllowed "in-use-allowed" Note/Warning {NeedsNothing}
-        "something else has the image open, which does not stop this start; the image is not \
-            changed in the meantime"
+        "something else has the image open, which does not stop this start; rbd-preflight \
+            does not change the image in the meantime"
         Anytime
         "nothing to do";
     InUseUnknown "in-use-unknown" Unknown {RisksData}
@@ -551,17 +554,17 @@ codes! { findings {
             use that device, and the guest would write without a lock and overwrite the data of \
             its own snapshots"
         Anytime
-        "unmap it after a second check; the start maps it again";
+        "unmap it if the watch is still missing a few seconds later; the start maps it again";
     GuestPaused "guest-paused" Blocker {RisksData}
         "the guest is paused because of an I/O error, and stays paused until it is resumed"
         Anytime
-        "Give dead disks a new Ceph client and resume the guest. QEMU repeats the failed request, \
-            so the guest sees no error. Do that before the guest's next backup, whose end would \
-            power it off"
+        "Rescue the guest before its next backup, because the end of a backup would power it off. \
+            The rescue gives dead disks a new Ceph client and resumes the guest, which sees no \
+            error"
         alarm "af96408feed94d89a57ef618e30e61d9"
         "guest is paused after an I/O error"
-        "a read or write of a disk failed, and QEMU paused the guest: it has seen no error, and \
-            stays paused until it is resumed"
+        "a read or write of a disk failed, and QEMU paused the guest. The guest has seen no error, \
+            and stays paused until it is resumed"
         "the guest runs again, or was stopped"
         "`rbd-preflight rescue VMID` gives dead disks a new Ceph client and resumes the guest, or \
             says what prevents that. Run it before the guest's next backup: when a backup ends, \
@@ -572,8 +575,8 @@ codes! { findings {
         "shut the guest down and start it again; a reboot inside the guest does not help"
         alarm "8c436e91536044948fd85a086198a1f0"
         "disk is dead"
-        "the client through which a running guest reads and writes its disk is on the OSD \
-            blocklist: every read and write fails"
+        "a running guest's disk uses a Ceph client that is on the OSD blocklist, so every \
+            read and write fails"
         "the disk is no longer used through the dead client"
         "`rbd-preflight check VMID` says whether the guest can be saved while it runs. If it \
             cannot, and the disk is still dead, shut the guest down and start it again";
@@ -610,13 +613,15 @@ codes! { findings {
         Anytime
         "`check` tells you what to do for each error number. If the cause is unknown, it lists \
             what was ruled out and what to include in a bug report";
+    // `ceph osd crush tunables hammer` may move a lot of data, while
+    // `ceph osd rm-pg-upmap-items PGID` moves one placement group.
     KernelTooOld "kernel-too-old" Blocker {MayStartAnyway} was ClusterUnreachable MapFailed
         "this node's kernel lacks features of Ceph's protocol that the cluster requires of its \
             clients"
         Anytime
-        "Boot a newer kernel, or turn off in the cluster what requires them (`seen` names it: \
-            `ceph osd crush show-tunables`, `ceph osd dump | grep upmap`). Changing other tunables \
-            moves data";
+        "Boot a newer kernel, or turn off the cluster's setting that this kernel does not support. \
+            `check` names that setting, and `ceph osd crush show-tunables` or \
+            `ceph osd dump | grep upmap` shows it. Be aware that such a change can move data";
     MapOptionUnknown "map-option-unknown" Blocker {MayStartAnyway} was MapFailed
         "`rbd map` is given an option that this node's rbd or kernel does not support"
         Anytime
@@ -802,16 +807,16 @@ codes! { findings {
         Anytime
         "correct the line";
     ConfigLineDropped "config-line-dropped" Note/Warning
-        "Proxmox VE ignores or misreads a line of its configuration"
+        "Proxmox VE ignores or misreads a line in one of its configuration files"
         Anytime
         "correct the line";
 } alarms {
     UnlockedWrites "unlocked-writes" Blocker
         "b4e8934338dc457b958b94c289a9acb7"
         "guest writes without a lock"
-        "a running guest's disk is mapped through a client that was on the OSD blocklist and no \
-            longer is: writes succeed again, but without a watch or a lock. Another client may \
-            write to the disk too, and new snapshots are overwritten"
+        "a running guest's disk is mapped through a client that was fenced, and whose blocklist \
+            entry is now gone. Writes succeed again, but without a lock, so another client may \
+            write to the disk too. The guest's writes also corrupt new snapshots"
         "the disk is no longer used through that client, or the guest is paused"
         "if `rbd-preflight check VMID` still reports the disk, shut the guest down and start it \
             again; a reboot inside the guest does not help";
@@ -820,15 +825,16 @@ codes! { findings {
         "kernel client is dead"
         "a kernel client of this node is on the OSD blocklist: all disks mapped through it are \
             dead, and so is every new mapping that shares it"
-        "no watched disk is mapped through the dead client any more"
-        "run `rbd-preflight check VMID` for each guest named here; shut down those whose disks \
-            are still dead, and start guests with `rbd-preflight start VMID` while the client is \
-            dead";
+        "no running guest's disk is mapped through the dead client any more"
+        "run `rbd-preflight check VMID` for each affected guest, and shut down those whose disks \
+            are still dead. For as long as the client is dead, start guests only with \
+            `rbd-preflight start VMID`";
     NodeFenced "node-fenced" Blocker
         "75450f8880684268a1e42b80c27a22d8"
         "node is cut off from Ceph"
         "the OSD blocklist has an entry for this whole node: none of its clients can read or write"
-        "the entry for this node is gone, or no guest that runs here has a disk there"
+        "the entry for this node is gone, or no guest that runs here has a disk in that Ceph \
+            cluster"
         "find out who fenced the node and why before you start anything here; rbd-preflight never \
             removes the entry";
     IoErrors "io-errors" Blocker
@@ -842,9 +848,9 @@ codes! { findings {
     WatchLost "watch-lost" Warning
         "98888560600746bbb3b2e32eefa6676e"
         "disk is not safe from a second writer"
-        "this node no longer watches a running guest's image, and could not renew the watch: \
-            another client may take its lock"
-        "the image is watched again, or no longer used here"
+        "Ceph no longer lists this node as a user of a running guest's image, so another client \
+            may take the image's lock"
+        "Ceph lists this node as a user again, or the image is no longer used here"
         "if `rbd-preflight check VMID` still reports the disk, make sure that the guest runs \
             nowhere else, then shut it down and start it again";
     ClusterSilent "cluster-silent" Warning
@@ -852,13 +858,13 @@ codes! { findings {
         "Ceph does not answer"
         "a Ceph cluster that holds disks of running guests does not answer: their reads and writes \
             may hang"
-        "the cluster answers again, or no guest that runs here has a disk there"
+        "the cluster answers again, or no guest that runs here has a disk in it"
         "check the monitors, the OSDs and the network to them, with `ceph -s` on another node";
     PveUnreadable "pve-unreadable" Warning
         "2304179d285b48138f91ada052e8330a"
         "Proxmox VE's files cannot be read"
-        "Proxmox VE's files cannot be read, so it is not known which guests run here; those known \
-            before are still watched"
+        "Proxmox VE's files cannot be read, so it is not known which guests run here. The \
+            watcher still checks the guests that it knew before"
         "Proxmox VE's files can be read again"
         "check `systemctl status pve-cluster`, or the settings file that is named";
     CannotLook "cannot-look" Warning

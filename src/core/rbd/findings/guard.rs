@@ -4,7 +4,7 @@
 use crate::base::one_command::one_command;
 use crate::base::plain::plain;
 use crate::base::quote::quoted;
-use crate::rbd::action::Target;
+use crate::rbd::action::{Action, Target};
 use sha2::{Digest, Sha256};
 
 /// The option that turns a read-only command into a test: it exits with 0 if the command would
@@ -18,25 +18,66 @@ pub fn rechecked(source: &str, steps: impl IntoIterator<Item = String>) -> Strin
     format!("{} && {steps}", recheck(source, &steps))
 }
 
+/// One step in the output of `--dry-run`.
+pub struct ScriptStep {
+    /// A command, or a comment if no command can make the step.
+    line: String,
+    /// A comment that says what the command does.
+    explanation: Option<String>,
+}
+
+impl ScriptStep {
+    pub fn of_change(action: &Action) -> Self {
+        // The line of a change without a command says in words what it does.
+        let explanation = action.command().map(|_| format!("# by rbd: {}", action.describe()));
+        Self { line: plain(&action.command_line()), explanation: explanation.as_deref().map(plain) }
+    }
+}
+
+impl From<String> for ScriptStep {
+    fn from(line: String) -> Self {
+        Self { line, explanation: None }
+    }
+}
+
 /// Returns the output of `--dry-run` for steps that only our own command makes safely: the steps as
 /// comments, then that command, which runs if it would still make exactly these steps.
-pub fn own_script(source: &str, steps: impl IntoIterator<Item = String>) -> String {
-    let comment = |step: String| format!("# {}", plain(step.trim_start_matches("# ")));
-    let own = format!("rbd-preflight {source} --yes");
-    rechecked_script(source, steps.into_iter().map(comment).chain([own]))
+pub fn own_script(source: &str, steps: impl IntoIterator<Item = impl Into<ScriptStep>>) -> String {
+    let mut script = Vec::new();
+    for step in steps {
+        let ScriptStep { line, explanation } = step.into();
+        let line = format!("# {}", plain(line.trim_start_matches("# ")));
+        script.push(ScriptStep { line, explanation });
+    }
+    script.push(format!("rbd-preflight {source} --yes").into());
+    rechecked_script(source, script)
 }
 
 /// Like `rechecked`, but for the output of `--dry-run`: the comments, then the guard and all steps
 /// as one command. A script may run each line by itself, so no step has a line of its own.
-pub fn rechecked_script(source: &str, lines: impl IntoIterator<Item = String>) -> String {
-    let all: Vec<String> = lines.into_iter().collect();
-    // Scripts that an earlier release has printed contain this ID, so it must not change.
-    let guard = recheck(&format!("{source} --dry-run"), &all.join("\n"));
-    let (mut lines, steps): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| it.starts_with('#'));
-    if !steps.is_empty() {
-        lines.push(one_command(&format!("{guard} && {}", steps.join(" && "))));
+pub fn rechecked_script(
+    source: &str,
+    steps: impl IntoIterator<Item = impl Into<ScriptStep>>,
+) -> String {
+    let steps: Vec<ScriptStep> = steps.into_iter().map(Into::into).collect();
+    // Scripts that an earlier release has printed contain this ID, so it must not change. That is
+    // why the explanations are no part of it.
+    let lines: Vec<&str> = steps.iter().map(|step| step.line.as_str()).collect();
+    let guard = recheck(&format!("{source} --dry-run"), &lines.join("\n"));
+    let mut output = Vec::new();
+    let mut commands = Vec::new();
+    for ScriptStep { line, explanation } in steps {
+        output.extend(explanation);
+        if line.starts_with('#') {
+            output.push(line);
+        } else {
+            commands.push(line);
+        }
     }
-    lines.iter().map(|line| format!("{line}\n")).collect()
+    if !commands.is_empty() {
+        output.push(one_command(&format!("{guard} && {}", commands.join(" && "))));
+    }
+    output.iter().map(|line| format!("{line}\n")).collect()
 }
 
 /// Returns one line that runs the steps if all conditions hold, and otherwise fails and says why.
@@ -112,5 +153,25 @@ mod tests {
     #[test]
     fn other_steps_have_another_id() {
         assert_ne!(recheck("doctor", "rm a"), recheck("doctor", "rm b"));
+    }
+
+    #[test]
+    fn a_comment_explains_each_step_and_changes_no_command() {
+        use crate::rbd::action::Change;
+        let changes = [
+            Change::InvalidateObjectMap { snapshot: None },
+            Change::RebuildObjectMap { snapshot: None },
+        ];
+        let actions = changes.map(|change| crate::samples::action("a", change));
+        let explained = || actions.iter().map(ScriptStep::of_change);
+        let bare = || actions.iter().map(Action::command_line);
+        let explanation = format!("# by rbd: {}\n", actions[1].describe());
+        for (explained, bare) in [
+            (rechecked_script("repair 516", explained()), rechecked_script("repair 516", bare())),
+            (own_script("repair 516", explained()), own_script("repair 516", bare())),
+        ] {
+            assert!(explained.contains(&explanation), "{explained}");
+            assert_eq!(explained.replace(&explanation, ""), bare);
+        }
     }
 }

@@ -27,10 +27,10 @@ impl SafeWhen {
     pub fn meaning(self) -> &'static str {
         match self {
             Self::Anytime => "at any time",
-            Self::JustChecked => "right after a check",
+            Self::JustChecked => "only while `check` still advises it",
             Self::GuestStopped => "while the guest is stopped",
             Self::ImageClosed => "while no client has the image open",
-            Self::MadeSure => "after the checks that the advice begins with",
+            Self::MadeSure => "once you have made sure that the advice fits your case",
         }
     }
 }

@@ -280,9 +280,9 @@ variants! {
                 if this check still says the same: QEMU repeats the failed write. Do not back it \
                 up before that, because the end of a backup powers it off";
         RescueUntil { until } Anytime
-            remedy "Give dead disks a new Ceph client and resume the guest. QEMU repeats the \
-                failed request, so the guest sees no error. Do that before the guest's next \
-                backup, whose end would power it off. It is possible until {until}. After that, \
+            remedy "Rescue the guest before its next backup, because the end of a backup would \
+                power it off. The rescue gives dead disks a new Ceph client and resumes the guest, \
+                which sees no error. It is possible until {until}. After that, \
                 stop the guest and start it again: if it is resumed, even by a backup, it may \
                 write without a lock";
     }
@@ -949,9 +949,10 @@ variants! {
                 user has";
         KeyTypeOrLibrbd Anytime
             remedy "Boot Linux 7.0 or later, set `krbd 0` on the storage, or let `rbd-preflight \
-                keys renew` give the storage a new user with a key of type aes, which the monitors \
-                have to allow (CVE-2025-30156). Running guests keep using the old user until their \
-                next start or live migration, so leave that user and its key alone until then";
+                keys renew` give the storage a new user with a key of type aes. The monitors have \
+                to allow that type, which is less secure (CVE-2025-30156). Running guests keep \
+                using the old user until their next start or live migration, so leave that user \
+                and its key alone until then";
     }
     QemuKeyMissing {
         KeyringNotInConf { keyring, section, file } Anytime
