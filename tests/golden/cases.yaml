@@ -1115,6 +1115,24 @@ cases:
   # -------------------------------------------------------------------------------------------------------------- the guest
   - name: guest-running
     survey: { node: { running: { known: true } } }
+  - name: in-use-elsewhere-while-the-guest-runs-here
+    finds: in-use-elsewhere
+    survey:
+      node: &beside-pve2
+        running: { known: true }
+        whereabouts: { "10.0.0.12:0/1794231507": "node pve2", "10.0.0.11:0/77": "this node" }
+      disks: &two-qemus
+        scsi0: { reading: { found: { lock: *lock, watchers: { known: [*watcher, { address: "10.0.0.11:0/77", client: 4127, cookie: 94560938201000 }] } } } }
+  - name: guest-running-on-both-nodes-of-a-migration
+    finds: guest-running
+    survey: { guest: { lock: migrate }, node: *beside-pve2, disks: *two-qemus }
+  - name: guest-running-on-a-shared-disk
+    finds: guest-running
+    settings: { guests: { 516: { shared_disks: [scsi0] } } }
+    survey:
+      node: *beside-pve2
+      disks:
+        scsi0: { reading: { found: { features: [layering], watchers: { known: [*watcher, { address: "10.0.0.11:0/77", client: 4127, cookie: 94560938201000 }] } } } }
   - name: guest-paused
     survey:
       node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1], drives: *drives } } }

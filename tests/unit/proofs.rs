@@ -357,6 +357,10 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("ImagesAnswer", Test("ceph/advice", "what_concerns_the_whole_cluster")),
     ("PoolFullAfterStart", Test("ceph/advice", "what_concerns_the_whole_cluster")),
     ("InsecureKeys", Test("ceph/advice", "what_concerns_the_whole_cluster")),
+    (
+        "InUseBesideRunningGuest",
+        Test("ceph/advice", "who_has_an_image_open_is_shown_and_can_be_shut_out"),
+    ),
     ("InUseElsewhereBy", Test("ceph/advice", "who_has_an_image_open_is_shown_and_can_be_shut_out")),
     ("UnreadUsers", Test("ceph/advice", "who_has_an_image_open_is_shown_and_can_be_shut_out")),
     ("KeyTypeOrLibrbd", Test("ceph/advice", "a_storage_gets_a_user_with_a_key_of_another_type")),

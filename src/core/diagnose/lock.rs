@@ -25,10 +25,12 @@ use crate::rbd::blocklist::entry_of;
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
 use crate::rbd::lock::{Locker, Watcher};
+use crate::settings::trigger::Trigger;
 
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
         in_use(image).into_iter().chain(excused(image)).chain(stale_watches(image)).collect();
+    findings.extend(open_beside_running_guest(image));
     if let Reading::Known(lock) = &image.facts.lock {
         match lock.set_by_hand() {
             Some(locker) => findings.push(external(image, locker)),
@@ -80,6 +82,31 @@ fn in_use(image: &ImageCase) -> Option<Finding> {
             Finding::new(Code::LockDying, detail).fixed_by(RemedyKind::Wait).commands([command])
         }),
     }
+}
+
+/// Warns if another node has a disk open that the guest writes to here. A guest without the hook
+/// gets into that state when HA restarts it although its old node lives on.
+fn open_beside_running_guest(image: &ImageCase) -> Option<Finding> {
+    let survey = image.survey;
+    let runs_here =
+        survey.guest.node == survey.node.name && survey.node.running == Reading::Known(true);
+    // During a migration both nodes have the disk open, and the config is locked.
+    if !runs_here || survey.guest.locked().is_some() || *image.trigger != Trigger::ByHand {
+        return None;
+    }
+    if excuse_for_all(survey, image.guest_settings, image.disk).is_some() {
+        return None;
+    }
+    for user in image.users.in_the_way() {
+        let location = survey.node.watcher_locations.get(&user.watcher.address);
+        let Some(WatcherLocation::Node { name, .. }) = location else { continue };
+        if user.who == WatcherKind::Other && excuse(image, user).is_none() {
+            let variant = Variant::InUseBesideRunningGuest { node: name.clone() };
+            let status = image.rbd(&["status", &image.spec.image]);
+            return Some(Finding::of(variant, client(image, user.watcher)).commands([status]));
+        }
+    }
+    None
 }
 
 fn excuse(image: &ImageCase, user: &User) -> Option<Excuse> {
