@@ -298,6 +298,20 @@ fn a_stop_that_runs_out_of_time_says_so_only_if_the_next_start_may_fail() {
     assert!(ran.stderr.contains(said) && ran.stderr.contains("rbd-preflight start"), "{ran:?}");
 }
 
+/// No later hook comes in time for this disk, so one slow connection must not end the cure.
+#[test]
+fn a_stop_adds_noshare_on_a_node_that_is_too_slow_for_connect_timeout() {
+    let guest = Stopped::vm().beside_a_dead_client();
+    let node = &guest.node;
+    let settings = "connect_timeout: 1\ncheck_deadline: 120\ndeadline: 300\n";
+    node.write("/etc/rbd-preflight/config.yaml", settings);
+    node.write("/dev/kmsg", "4,1,1000,-;rbd: rbd0: write result -108\n");
+    let mut slow = node.command(["hook", &guest.vmid.to_string(), "post-stop"]);
+    slow.env("LD_PRELOAD", crate::ceph_facts::example("libslow_send.so"));
+    let ran = Ran::of(slow);
+    assert!(guest.option().is_some_and(|options| options.ends_with("noshare")), "{ran:?}");
+}
+
 #[test]
 fn check_and_doctor_name_a_guest_that_was_stopped_when_the_client_died() {
     let guest = Stopped::vm().beside_a_dead_client();

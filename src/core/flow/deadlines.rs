@@ -58,7 +58,8 @@
 //! Proxmox VE holds the guest's lock, for which its next task waits only 10 s. So the hook ends 5 s
 //! after a stop, and 7 s after a start. There is one exception, for a guest with a disk that is
 //! mapped without the hook, on a node with a dead kernel client. Its next start fails anyway unless
-//! the hook gets its work done, so a slow node has until `deadline`.
+//! the hook gets its work done, so a slow node has `check_deadline` to ask Ceph, and `deadline` in
+//! all.
 
 use crate::diagnose::rebuild_budget;
 use crate::diagnose::start_verdict::WaitReason;

@@ -54,7 +54,7 @@ const AFTER_MAPS: Duration = Duration::from_secs(30);
 /// Extra delay before a client is rechecked, because the first sighting is stored in whole seconds.
 const ROUNDING: Duration = Duration::from_millis(1100);
 
-/// How long a pre-start run waits for Ceph, and for clients that may be dead. The first two
+/// How long a run waits for Ceph, and for clients that may be dead. Before a start, the first two
 /// variants are for starts that can be deferred. Other waits are the same for all three.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patience {
