@@ -63,8 +63,7 @@ impl AbsentStorages {
                 _ => format!("guests {} are", listed(&guests)),
             };
             errln!(
-                "rbd-preflight: storage {} is not available: {absence}; {subject} not checked now, \
-                    but left to the hook",
+                "rbd-preflight: storage {} is not available: {absence}; {subject} not checked now",
                 plain(storage)
             );
             skipped.extend(guests);

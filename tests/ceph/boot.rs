@@ -267,7 +267,7 @@ fn assert_ends_early(node: &Node, reason: &str) {
     wait_until(&format!("a run ends early because {reason}"), HANG, || {
         let ran = Ran::of(boot_command(node));
         println!("{ran:?}");
-        let is_skipped = ran.stderr.contains(reason) && ran.stderr.contains("left to the hook");
+        let is_skipped = ran.stderr.contains(reason) && ran.stderr.contains("not checked now");
         is_skipped && ran.code == 3 && ran.took < Duration::from_secs(3)
     });
 }
@@ -324,7 +324,7 @@ fn a_ceph_that_is_away_holds_nobody_up_for_long_and_the_others_are_repaired() {
     let ran = Ran::of(boot_command(&node));
     let line = format!(
         "rbd-preflight: storage away is not available: too few monitors for a quorum answered \
-            within 2 s; guests {}, {} are not checked now, but left to the hook\n",
+            within 2 s; guests {}, {} are not checked now\n",
         away[0], away[1]
     );
     assert!(ran.stderr.contains(&line) && ran.code == 3, "{ran:?}");
