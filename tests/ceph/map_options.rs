@@ -303,7 +303,7 @@ fn a_stop_that_runs_out_of_time_says_so_only_if_the_next_start_may_fail() {
 fn a_stop_adds_noshare_on_a_node_that_is_too_slow_for_connect_timeout() {
     let guest = Stopped::vm().beside_a_dead_client();
     let node = &guest.node;
-    let settings = "connect_timeout: 1\ncheck_deadline: 120\ndeadline: 300\n";
+    let settings = "connect_timeout: 1\ncheck_deadline: 240\ndeadline: 600\n";
     node.write("/etc/rbd-preflight/config.yaml", settings);
     node.write("/dev/kmsg", "4,1,1000,-;rbd: rbd0: write result -108\n");
     let mut slow = node.command(["hook", &guest.vmid.to_string(), "post-stop"]);
