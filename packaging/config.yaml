@@ -43,7 +43,8 @@
 # The time limit for a single rbd command.
 #command_timeout: 60
 
-# How long the first attempt to connect to Ceph may take. Retries wait longer, up to `check_deadline`.
+# How long the first attempt to connect to Ceph may take. Retries wait longer, up to `check_deadline`. After a stop,
+# the hook also waits for `check_deadline` if the guest could otherwise not start again.
 #connect_timeout: 10
 
 # How long the hook may spend on rebuilding object maps. For the repairs at boot, this is the limit for all guests

@@ -3,6 +3,7 @@
 use crate::diagnose::finding::Finding;
 use crate::rbd::address::host_of;
 use crate::report::layout::{group_similar, words};
+use std::net::IpAddr;
 
 /// Groups the findings that have the same meaning and the same remedy. If they are about disks,
 /// they may differ in what was seen, in their commands, and in the client that their advice names.
@@ -27,17 +28,25 @@ fn is_same_problem(one: &Finding, other: &Finding) -> bool {
     }
 }
 
-/// QEMU has a Ceph client for each disk, so the same advice names another address for each.
+/// QEMU has a Ceph client for each disk, so the same advice names another address for each. The
+/// clients must be on one host, because advice to fence them depends on that host being off.
 fn differ_only_in_clients(one: &str, other: &str) -> bool {
     let (one, other) = (words(one), words(other));
     one.len() == other.len()
-        && one.iter().zip(other).all(|(a, b)| *a == b || (names_client(a) && names_client(b)))
+        && one
+            .iter()
+            .zip(other)
+            .all(|(a, b)| *a == b || without_nonce(a).is_some_and(|a| Some(a) == without_nonce(b)))
 }
 
-/// Whether a word is a client's address, such as `10.0.0.1:0/77`, or a command that ends with one.
-fn names_client(word: &str) -> bool {
-    let last = word.rsplit(' ').next().unwrap_or(word);
-    last.contains(":0/") && host_of(last).is_some()
+/// If a word is a client's address, such as `10.0.0.1:0/77`, or a command that ends with one,
+/// returns the text before the address, and the client's host.
+fn without_nonce(word: &str) -> Option<(&str, IpAddr)> {
+    let (command, address) = word.rsplit_once(' ').unwrap_or(("", word));
+    if !address.contains(":0/") {
+        return None;
+    }
+    Some((command, host_of(address)?))
 }
 
 /// Returns the advice for a group of [`same_problems`]. Where it names a client, it lists those of
@@ -95,6 +104,9 @@ mod tests {
             "look at 10.0.0.2",
             "look at 10.0.0.3",
             "look at 10.0.0.3 again",
+            "if its host is off: `fence 10.0.0.50:0/1`",
+            "if its host is off: `fence 10.0.0.60:0/2`",
+            "if its host is off: `unfence 10.0.0.60:0/3`",
         ];
         assert_eq!(advice_for(&texts.map(|text| advised("scsi0", text))), texts);
     }

@@ -391,13 +391,16 @@ pub fn finding_line(finding: &Finding) -> String {
 }
 
 /// Formats each problem on one line. If its disks differ in what was seen, the first stands for
-/// all.
+/// all. Failed readings are the exception, because each error may have another cause.
 pub fn problem_lines<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<String> {
     let mut lines = Vec::new();
     for group in same_problems(findings) {
         let first = group[0];
         let detail = if group.iter().all(|finding| finding.detail == first.detail) {
             first.detail.clone()
+        } else if first.severity == Severity::Unknown || first.detail.is_empty() {
+            lines.extend(group.into_iter().map(finding_line));
+            continue;
         } else {
             format!("for example, {}: {}", place(&[first], false), first.detail)
         };

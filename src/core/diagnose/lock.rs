@@ -90,8 +90,13 @@ fn open_beside_running_guest(image: &ImageCase) -> Option<Finding> {
     let survey = image.survey;
     let runs_here =
         survey.guest.node == survey.node.name && survey.node.running == Reading::Known(true);
-    // During a migration both nodes have the disk open, and the config is locked.
-    if !runs_here || survey.guest.locked().is_some() || *image.trigger != Trigger::ByHand {
+    if !runs_here || *image.trigger != Trigger::ByHand {
+        return None;
+    }
+    // Both nodes of a migration have the disk open. Ceph's daemons regularly open a mirrored image,
+    // and their clients are not read for a running guest.
+    let may_be_mirrored = !matches!(image.facts.mirroring, Reading::Known(None));
+    if survey.guest.locked() == Some("migrate") || may_be_mirrored {
         return None;
     }
     if excuse_for_all(survey, image.guest_settings, image.disk).is_some() {
@@ -99,8 +104,9 @@ fn open_beside_running_guest(image: &ImageCase) -> Option<Finding> {
     }
     for user in image.users.in_the_way() {
         let location = survey.node.watcher_locations.get(&user.watcher.address);
-        let Some(WatcherLocation::Node { name, .. }) = location else { continue };
-        if user.who == WatcherKind::Other && excuse(image, user).is_none() {
+        let Some(WatcherLocation::Node { name, guests }) = location else { continue };
+        // A disk that another guest has too is reported as `image-shared`.
+        if guests.is_empty() && user.who == WatcherKind::Other && excuse(image, user).is_none() {
             let variant = Variant::InUseBesideRunningGuest { node: name.clone() };
             let status = image.rbd(&["status", &image.spec.image]);
             return Some(Finding::of(variant, client(image, user.watcher)).commands([status]));

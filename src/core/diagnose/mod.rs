@@ -279,7 +279,7 @@ fn hook_comes_too_late(
     findings: &[Finding],
 ) -> Option<Finding> {
     let by_dead_client = match policy.trigger {
-        // Only these runs come before Proxmox VE's own map, and can warn of it.
+        // These runs only forecast the next start. Any other is part of one.
         Trigger::ByHand | Trigger::AfterStop => maps_without_hook::hook_too_late(survey, disk),
         _ => None,
     };

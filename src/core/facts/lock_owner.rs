@@ -89,7 +89,7 @@ pub fn lock_owner_liveness(survey: &Survey, disk: &DiskFacts) -> Option<LockOwne
     if signs_of_life.is_empty() {
         return Some(liveness_of_silent_owner(survey, disk, owner));
     }
-    // A client that was fenced a moment ago still has its devices and its watches.
+    // A client that was fenced a moment ago may still have its devices and its watches.
     if blocklist.is_none() {
         let signs = signs_of_life.join(", ");
         let why = format!("{signs}; it is not known whether it is on the blocklist");

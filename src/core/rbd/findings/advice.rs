@@ -186,8 +186,8 @@ advice! {
         "Ceph sees every host behind the NAT at this address, so look for the client on all of \
             them. Do not put it on the OSD blocklist: it may be a running guest";
     PowerOffFencedNode { node } MadeSure
-        "If HA has fenced {node} and that node is still on, the guest may still be running there: \
-            power {node} off";
+        "If HA has fenced {node}, but that node has kept running without a reboot, the guest may \
+            still be running there: power {node} off";
     LookForMapping { host, vmid } Anytime
         "The image may just have been left mapped: `rbd device list` on {host} shows that, and \
             `rbd-preflight check {vmid}` there says what to do";

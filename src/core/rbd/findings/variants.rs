@@ -712,9 +712,10 @@ variants! {
             remedy "{advice}";
         InUseBesideRunningGuest { node } MadeSure as Warning by Manual
             summary "the guest is running here, but a client on another node has the disk open too"
-            remedy "Find out at once what has it open on {node}, because two writers destroy a \
-                file system. If HA has fenced {node} and that node is still on, the guest may be \
-                running twice: power {node} off, and check the guest's file systems";
+            remedy "Find out what has it open on {node}. A reader does no harm, but a second \
+                writer destroys the file system. If HA has fenced {node}, but that node has kept \
+                running without a reboot, the guest may be running twice: power {node} off, and \
+                check the guest's file systems";
         InUseDuringBackup { vmid } Anytime as Warning by Hint
             summary "the disk is in use, so its backup may be inconsistent; `qm start {vmid}` \
                 during the backup would resume the VM unchecked, as a second writer"
