@@ -8,6 +8,8 @@ mod own_script;
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
 use crate::common::{HANG, Lab, executable, succeed, tool};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use rbd_preflight::flow::deferred_starts::ledger::Ledger;
 use rbd_preflight::journal::deferred_starts::{read_ledger, write_ledger};
 use rbd_preflight::sys::boot;
@@ -194,15 +196,25 @@ impl Boot {
         self.wait_for("more rounds of the service", |boot| rounds(boot) > before + count);
     }
 
-    /// Stops the latest bulk start, as the web interface does.
-    fn stop_bulk_start(&self) {
+    /// Returns the UPID of the latest bulk start.
+    fn bulk_start(&self) -> String {
         let directories = std::fs::read_dir(self.node.path("/var/log/pve/tasks")).unwrap();
         let logs = directories.flat_map(|it| std::fs::read_dir(it.unwrap().path()).unwrap());
         let upids = logs.map(|log| log.unwrap().file_name().into_string().unwrap());
         let upids = upids.filter(|upid| upid.contains(":startall:"));
-        let upid = upids.max_by_key(|upid| upid.split(':').nth(3).map(str::to_owned)).unwrap();
-        let stop = self.run("pvesh", &["delete", &format!("/nodes/localhost/tasks/{upid}")]);
+        upids.max_by_key(|upid| upid.split(':').nth(3).map(str::to_owned)).unwrap()
+    }
+
+    /// Stops the latest bulk start, as the web interface does.
+    fn stop_bulk_start(&self) {
+        let task = format!("/nodes/localhost/tasks/{}", self.bulk_start());
+        let stop = self.run("pvesh", &["delete", &task]);
         assert_eq!(stop.code, 0, "{stop:?}");
+    }
+
+    fn signal_bulk_start(&self, signal: Signal) {
+        let worker = i32::from_str_radix(self.bulk_start().split(':').nth(2).unwrap(), 16);
+        kill(Pid::from_raw(worker.unwrap()), signal).unwrap();
     }
 
     /// Returns the logs of all tasks of this type, oldest first, each with its start time and VMID.
@@ -492,7 +504,8 @@ fn stopping_the_start_of_all_guests_at_boot_ends_the_deferred_starts() {
 }
 
 /// The administrator stops the bulk start in the web interface while it waits between two guests.
-/// The task moves on to the second guest, is killed, and remains a zombie.
+/// The task moves on to the second guest, is killed, and remains a zombie. The test sends the two
+/// signals of a stop itself, so that the service has looked at the task in between.
 #[test]
 fn a_stopped_bulk_start_stays_stopped() {
     let mut boot = Boot::new();
@@ -503,10 +516,18 @@ fn a_stopped_bulk_start_stays_stopped() {
     }
     boot.node.lab.resume("all");
     boot.wait_for("the first guest to start", |boot| boot.started() == guests[..1]);
-    boot.stop_bulk_start();
+    boot.node.write("/slow-bulk-start", "");
+    boot.signal_bulk_start(Signal::SIGTERM);
+    boot.wait_for("the task to log the stop", |boot| boot.log("startall").contains("interrupt"));
+    boot.await_rounds(1);
+    assert!(!boot.said().contains("stays down"), "the task may still start them\n{}", boot.said());
+    std::fs::remove_file(boot.node.path("/slow-bulk-start")).unwrap();
+    boot.wait_for("the second guest's hook", |boot| boot.log("qmstart").contains("not started"));
+    boot.signal_bulk_start(Signal::SIGKILL);
     boot.await_end();
     assert_eq!(boot.started(), guests[..1], "{}", boot.said());
-    assert!(boot.log("qmstart").contains("not started: the bulk start was stopped"));
+    let starts = boot.log("qmstart");
+    assert!(starts.contains("not started: the bulk start was stopped"), "{starts}");
     assert_eq!(boot.mails().matches("`rbd-preflight start --all --onboot`").count(), 1);
     guests.iter().for_each(|vmid| boot.node.vm(*vmid, &boot.config(*vmid, "order=1,up=0")));
     let by_hand = boot.run(&program(), &["start", "--all", "--onboot", "--yes"]);

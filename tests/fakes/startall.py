@@ -73,6 +73,19 @@ def start_guest(directory, tool, vmid, delay, children):
         time.sleep(0.05)
 
 
+def await_order(children: list[subprocess.Popen[bytes]]) -> None:
+    """Waits for the starts of one order, and then for one more second, as Proxmox VE does.
+
+    That second lasts for as long as ROOT/slow-bulk-start exists.
+    """
+    for child in children:
+        child.wait()
+    if children:
+        time.sleep(1)
+    while pve.read("/slow-bulk-start") is not None:
+        time.sleep(0.2)
+
+
 def start(orders):
     for guests in orders:
         children = []
@@ -83,8 +96,7 @@ def start(orders):
                 start_guest(*guest, children)
             except Died as died:
                 print(died, flush=True)
-        for child in children:
-            child.wait()
+        await_order(children)
 
 
 def is_late(unit):

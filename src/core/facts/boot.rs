@@ -23,9 +23,21 @@ pub struct TaskFacts {
     pub status: TaskStatus,
 }
 
+impl TaskFacts {
+    /// Whether it is a bulk start that may still start guests. A stop does not end one at once: it
+    /// logs the signal, and continues with the next guest until it is killed five seconds later.
+    pub fn may_start_guests(&self) -> bool {
+        match (self.kind, &self.status) {
+            (TaskKind::BulkStart(_), TaskStatus::Running) => true,
+            (TaskKind::BulkStart(caller), TaskStatus::Stopped) => caller.is_some(),
+            _ => false,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskKind {
-    /// `startall`. The caller can only be identified while the task is running.
+    /// `startall`. The caller is known for as long as the task's worker is alive.
     BulkStart(Option<Starter>),
     Start(u32),
     /// A task that stops a guest, or replaces it by a restore or a rollback.

@@ -153,10 +153,13 @@ fn stop_some_task(p: &Process) {
         if let Some((kind, pid, starter)) = picked {
             trace!(p, "stops the task {kind:?} of {starter:?}");
             p.machine().record_stopped_task(pid, p.time());
-            end_task(p, pid, TaskStatus::Stopped);
             if matches!(kind, TaskKind::BulkStart(_)) {
+                for task in p.machine().tasks.iter_mut().filter(|task| task.pid == pid) {
+                    task.status = TaskStatus::Stopped;
+                }
                 p.pause_between(0, 5000);
             }
+            end_task(p, pid, TaskStatus::Stopped);
             return p.kill(pid);
         }
         p.pause(seconds(3));

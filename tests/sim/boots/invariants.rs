@@ -459,7 +459,7 @@ impl Machine {
         let asked = bulk.map_or(begun, |task| task.begun).saturating_sub(STALLS);
         if plan.has_hook {
             self.check_is_wanted(&history, history.checked, "started");
-        } else if history.said != Some(CloseReason::BulkStartStopped) && history.started < asked {
+        } else if history.started < asked {
             self.check_is_wanted(&history, asked, "started");
         }
         if !plan.has_hook && (history.wish_before(begun).is_some() || history.has_run) {

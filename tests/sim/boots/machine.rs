@@ -81,6 +81,8 @@ pub struct Task {
     pub status: TaskStatus,
     pub pid: Pid,
     pub starter: Starter,
+    /// Whether its process is alive. That of a stopped bulk start is, until it is killed.
+    pub has_worker: bool,
     /// Whether the service has recorded who asked for it while it ran.
     pub was_seen_running: bool,
 }

@@ -30,18 +30,22 @@ pub fn begin_task(p: &Process, kind: TaskKind, pid: Pid, starter: Starter) -> us
         status: TaskStatus::Running,
         pid,
         starter,
+        has_worker: true,
         was_seen_running: false,
     });
     tasks.len() - 1
 }
 
-/// Ends a process's task, unless it was stopped before, and frees what the process held.
+/// Ends a process's task, and frees what the process held. A task that was stopped before keeps
+/// that status.
 pub fn end_task(p: &Process, pid: Pid, status: TaskStatus) {
     trace!(p, "ends a task: {status:?}");
     let machine = &mut *p.machine();
-    let is_its = |task: &&mut Task| task.pid == pid && task.status == TaskStatus::Running;
-    if let Some(task) = machine.tasks.iter_mut().find(is_its) {
-        task.status = status;
+    if let Some(task) = machine.tasks.iter_mut().find(|task| task.pid == pid && task.has_worker) {
+        task.has_worker = false;
+        if task.status == TaskStatus::Running {
+            task.status = status;
+        }
         if matches!(task.kind, TaskKind::BulkStart(_)) {
             machine.bulk_start_end = p.time();
         }

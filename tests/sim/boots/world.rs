@@ -6,7 +6,7 @@ use super::scenario::{FIRST, OtherConfig};
 use super::{pve, systemd};
 use anyhow::{Result, bail};
 use rbd_preflight::facts::boot::{
-    ConfigLock, DiskSharer, GuestFacts, HaState, Starter, TaskFacts, TaskKind, TaskStatus, Units,
+    ConfigLock, DiskSharer, GuestFacts, HaState, Starter, TaskFacts, TaskKind, Units,
 };
 use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
 use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
@@ -16,7 +16,7 @@ use std::time::Duration;
 impl Machine {
     pub fn task_facts(&self) -> Vec<TaskFacts> {
         let facts = |task: &Task| {
-            let starter = Some(task.starter).filter(|_| task.status == TaskStatus::Running);
+            let starter = Some(task.starter).filter(|_| task.has_worker);
             let kind = match task.kind {
                 TaskKind::BulkStart(_) => TaskKind::BulkStart(starter),
                 kind => kind,

@@ -215,7 +215,7 @@ impl Round {
         let Self { node, units, .. } = self;
         let task = node.bulk_start(Starter::Deferred);
         match task.filter(|task| Some(task.begun) >= node.ledger.asked) {
-            Some(task) => task.status == TaskStatus::Running,
+            Some(task) => task.may_start_guests(),
             None => units.has_bulk_start,
         }
     }
@@ -259,7 +259,9 @@ impl Round {
         let Self { node, units, .. } = self;
         let is_waiting = |entry: &LedgerEntry| matches!(entry.state, EntryState::Waiting(_));
         // After a stop in the web interface this unit hangs too.
-        let is_booting = units.is_booting && !node.tasks.iter().any(|it| node.ends_episodes(it));
+        let is_boot_stopped =
+            node.tasks.iter().any(|task| node.ends_episodes(task) && !task.may_start_guests());
+        let is_booting = units.is_booting && !is_boot_stopped;
         let is_settled = |vmid: u32| {
             let guest = &node.guests[&vmid];
             let is_unchecked = guest.is_on_ceph && !self.disks.contains_key(&vmid);

@@ -269,6 +269,24 @@ fn a_guest_is_not_given_up_while_it_may_still_start() {
     holds_unless(late, is_given_up, &[("a bulk start runs", |it| it.units.has_bulk_start = true)]);
 }
 
+/// Until it is killed, it starts further guests, and only those with the hook refuse.
+#[test]
+fn a_stopped_bulk_start_is_over_only_once_its_worker_is_gone() {
+    for starter in [Starter::Boot, Starter::Deferred] {
+        let mut it = asked();
+        it.units.is_booting = starter == Starter::Boot;
+        it.node.add_bulk_start(starter, 101, TaskStatus::Stopped);
+        assert_eq!(it.close_reason(), Some(CloseReason::BulkStartStopped));
+        assert!(it.decide().is_last, "{starter:?}");
+
+        it.node.tasks[0].kind = TaskKind::BulkStart(Some(starter));
+        assert!(!it.decide().is_last, "{starter:?}");
+        assert!(!it.starts(), "{starter:?}");
+        // The boot's "Start all" never returns to a guest that it has tried.
+        assert_eq!(it.close_reason().is_some(), starter == Starter::Boot);
+    }
+}
+
 #[test]
 fn a_ready_guest_waits_a_while_for_one_that_comes_before_it() {
     let second = with(ready, |it| {
