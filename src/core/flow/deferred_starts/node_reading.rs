@@ -63,8 +63,17 @@ impl NodeReading {
         let mut node = Self::read(reader)?;
         let mut vmids = Vec::from_iter(node.guests.keys().copied());
         vmids.retain(|vmid| node.is_left_by_failed_start(*vmid));
-        if !vmids.is_empty() {
-            node.silent = reader.silent_vms(&vmids);
+        if vmids.is_empty() {
+            return Ok(node);
+        }
+        node.silent = reader.silent_vms(&vmids);
+        if node.silent.len() < vmids.len() {
+            // An answer may come from a QEMU that a backup has started since the guests were read.
+            // The backup locks the guest first.
+            let later = reader.guests()?;
+            for (vmid, guest) in &mut node.guests {
+                guest.lock = guest.lock.or(later.get(vmid).and_then(|guest| guest.lock));
+            }
         }
         Ok(node)
     }

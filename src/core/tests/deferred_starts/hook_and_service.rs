@@ -1,7 +1,7 @@
 //! What the hook and the service write and ask for, and in which order.
 
 use super::*;
-use crate::facts::boot::HaState;
+use crate::facts::boot::{ConfigLock, HaState};
 use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
 use crate::flow::deferred_starts::service::Service;
@@ -16,6 +16,7 @@ struct FakeNode {
     units: Units,
     disks: DiskState,
     during_check: fn(&FakeNode),
+    before_qemu_answers: fn(&FakeNode),
     is_full: Cell<bool>,
     readable_from: Duration,
     service_runs_from: Duration,
@@ -31,6 +32,7 @@ impl FakeNode {
             units: IDLE,
             disks: DiskState::Ready,
             during_check: |_| (),
+            before_qemu_answers: |_| (),
             is_full: false.into(),
             readable_from: Duration::ZERO,
             service_runs_from: Duration::ZERO,
@@ -92,6 +94,7 @@ impl NodeReader for FakeNode {
         Ok(self.state.borrow().guests.clone())
     }
     fn silent_vms(&self, vmids: &[u32]) -> std::collections::BTreeSet<u32> {
+        (self.before_qemu_answers)(self);
         vmids.iter().copied().filter(|vmid| self.state.borrow().silent.contains(vmid)).collect()
     }
     fn ledger(&self) -> Result<Ledger> {
@@ -324,4 +327,17 @@ fn only_an_attempt_of_the_service_skips_a_script_that_has_succeeded_in_the_episo
     assert!(!skips(&node, Starter::Program), "a backup");
     node.state().ledger.open_episodes(&[VMID], secs(51));
     assert!(!skips(&node, Starter::Deferred), "a person has asked for it since");
+}
+
+/// The hung QEMU exits after the service has read the guests, and a backup starts another one.
+#[test]
+fn the_answer_of_a_backups_qemu_does_not_show_that_the_guest_has_run() {
+    let runs = |before_qemu_answers| {
+        let mut node = FakeNode { before_qemu_answers, ..FakeNode::new() };
+        node.state().add_start(50, failed());
+        node.state().guest().has_process = true;
+        NodeReading::read_with_qemus(&node).unwrap().runs(VMID)
+    };
+    assert!(runs(|_| ()));
+    assert!(!runs(|node| node.state.borrow_mut().guest().lock = Some(ConfigLock::Backup)));
 }
