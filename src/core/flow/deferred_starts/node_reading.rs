@@ -186,6 +186,8 @@ impl NodeReading {
         all.rfind(|task| self.ledger.starter_at(task.begun) == Some(starter))
     }
 
+    /// Whether this starter's bulk start will give each of its guests a turn. A stopped one will
+    /// not, although it [may still start some](TaskFacts::may_start_guests).
     pub fn is_bulk_start_running(&self, starter: Starter) -> bool {
         self.bulk_start(starter).is_some_and(|task| task.status == TaskStatus::Running)
     }

@@ -209,8 +209,8 @@ impl Round {
         })
     }
 
-    /// The task's status takes precedence, because the unit hangs if the task is stopped in the web
-    /// interface.
+    /// Whether our bulk start may still start guests. Its task takes precedence over its unit,
+    /// because the unit hangs if the task is stopped in the web interface.
     fn is_bulk_start_running(&self) -> bool {
         let Self { node, units, .. } = self;
         let task = node.bulk_start(Starter::Deferred);
@@ -259,9 +259,9 @@ impl Round {
         let Self { node, units, .. } = self;
         let is_waiting = |entry: &LedgerEntry| matches!(entry.state, EntryState::Waiting(_));
         // After a stop in the web interface this unit hangs too.
-        let is_boot_stopped =
+        let has_stop_taken_effect =
             node.tasks.iter().any(|task| node.ends_episodes(task) && !task.may_start_guests());
-        let is_booting = units.is_booting && !is_boot_stopped;
+        let is_booting = units.is_booting && !has_stop_taken_effect;
         let is_settled = |vmid: u32| {
             let guest = &node.guests[&vmid];
             let is_unchecked = guest.is_on_ceph && !self.disks.contains_key(&vmid);

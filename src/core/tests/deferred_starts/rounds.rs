@@ -269,7 +269,7 @@ fn a_guest_is_not_given_up_while_it_may_still_start() {
     holds_unless(late, is_given_up, &[("a bulk start runs", |it| it.units.has_bulk_start = true)]);
 }
 
-/// Until it is killed, it starts further guests, and only those with the hook refuse.
+/// Until it is killed, a stopped bulk start goes on with further guests.
 #[test]
 fn a_stopped_bulk_start_is_over_only_once_its_worker_is_gone() {
     for starter in [Starter::Boot, Starter::Deferred] {
