@@ -7,6 +7,7 @@ use crate::change::image_meta_writer::{
     ImageMetaWriter, OpenImageMetaWriter, record_text, write_all,
 };
 use crate::change::session::GuestSession;
+use crate::diagnose::safety::allow_storage;
 use crate::facts::ceph::image_meta::{ImageMetaKey, Rebuild};
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
@@ -239,7 +240,9 @@ fn client(image: &OpenImageMetaWriter, id: &str, node: &str) -> Result<Option<Re
 }
 
 fn writer_for_disk(survey: &Survey, disk: &DiskFacts) -> Option<ImageMetaWriter> {
-    let connection = survey.storage_of(disk)?.connection.clone();
+    let storage = survey.storage_of(disk)?;
+    allow_storage(storage).ok()?;
+    let connection = storage.connection.clone();
     let id = disk.facts().map(|facts| facts.id.clone()).filter(|id| !id.is_empty())?;
     Some(ImageMetaWriter { connection, spec: disk.spec()?, id })
 }

@@ -57,7 +57,10 @@ mod tests {
         let at = |name: &str| Some(root.path(name).display().to_string());
         let look = |keyring, check: &KeyringPattern| {
             let user = "v".to_owned();
-            keyring_facts(&Connection { conf: None, mon_host: None, user, keyring }, check)
+            keyring_facts(
+                &Connection { conf: None, mon_host: None, user, keyring, ..Connection::default() },
+                check,
+            )
         };
         let unknown = installed_check(&root);
         assert_eq!(unknown.failure().unwrap().errno, Some(2));

@@ -8,7 +8,7 @@ use crate::rbd::spec::Spec;
 use crate::read::pve::io_error_status::ask_disks;
 use crate::read::pve::node::qemu_pid;
 use crate::read::pve::qmp::{Qmp, Question};
-use crate::read::pve::qmp_answers::{BlockDeviceInfo, BlockNode, JobInfo};
+use crate::read::pve::qmp_answers::{BlockDeviceInfo, BlockGraph, BlockNode, JobInfo};
 use crate::read::qemu_headers::read_headers;
 use crate::sys::root::Root;
 use std::time::Duration;
@@ -55,7 +55,11 @@ impl OpenImages {
         let mut qmp = Qmp::connect(root, vmid, QMP_TIMEOUT)?;
         let commits = has_job(&mut qmp, &["commit"])?;
         let drives = ask_disks(&mut qmp, &headers)?;
-        let disks = drives.into_iter().filter_map(|drive| drive.inserted).collect();
+        let mut disks: Vec<_> = drives.into_iter().filter_map(|drive| drive.inserted).collect();
+        if disks.iter().any(|disk| disk.node.is_backup_filter()) {
+            let graph: BlockGraph = qmp.ask(Question::BlockGraph)?;
+            disks = disks.into_iter().map(|disk| disk.below_backup_filter(&graph)).collect();
+        }
         Ok(Self::Drives { disks, commits })
     }
 

@@ -3,6 +3,8 @@
 //! QEMU cannot, and its guest freezes meanwhile.
 
 use crate::base::reading::{Failure, error_text};
+use crate::diagnose::unusable_key::leaves_key_open;
+use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::pool_images::probe_header;
@@ -35,13 +37,23 @@ pub fn read_headers(root: &Root, vmid: u32, limit: Duration) -> Result<AnsweredH
     let answers = for_each(images, AT_ONCE, |(storage, image)| {
         let storage =
             storages.rbd(storage).ok_or_else(|| Failure::new(&what, "a storage is unknown"))?;
-        let left = end.saturating_duration_since(Instant::now());
-        probe_header(&connection(root, storage)?, image, left)
+        probe(&connection(root, storage)?, image, end)
     });
     for answer in answers {
         answer??;
     }
     Ok(AnsweredHeaders(()))
+}
+
+/// Reads one header. If the storage's own key does not work, the VM may be running with another.
+fn probe(connection: &Connection, image: Spec, end: Instant) -> Result<(), Failure> {
+    let left = || end.saturating_duration_since(Instant::now());
+    match (probe_header(connection, image.clone(), left()), connection.of_qemu(true)) {
+        (Err(failure), Some(of_qemu)) if !leaves_key_open(&failure) => {
+            probe_header(&of_qemu, image, left())
+        }
+        (answer, _) => answer,
+    }
 }
 
 /// Returns the images that QEMU may have open, each with its storage. The config has those that

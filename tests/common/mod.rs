@@ -159,6 +159,7 @@ impl Lab {
             mon_host: None,
             user: user.to_owned(),
             keyring: Some(self.keyring(user)),
+            ..Connection::default()
         }
     }
 

@@ -453,7 +453,13 @@ mod tests {
     fn why_failed(failure: &Failure, reachability: Value) -> Finding {
         let storage = sample_survey().storages.into_values().next().unwrap();
         let [conf, keyring] = ["c", "k"].map(|file| Some(file.to_owned()));
-        let connection = Connection { conf, mon_host: None, user: "admin".into(), keyring };
+        let connection = Connection {
+            conf,
+            mon_host: None,
+            user: "admin".into(),
+            keyring,
+            ..Connection::default()
+        };
         let keyring =
             json!({ "content": { "known": { "key": "aes" } }, "accepted": { "known": true } });
         let (section, connection) = (&storage.section, &connection);

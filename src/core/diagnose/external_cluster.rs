@@ -146,7 +146,7 @@ mod tests {
 
     fn far(user: &str) -> Connection {
         let (mon_host, keyring) = (Some("127.0.0.9".to_owned()), Some("k".to_owned()));
-        Connection { conf: None, mon_host, user: user.to_owned(), keyring }
+        Connection { conf: None, mon_host, user: user.to_owned(), keyring, ..Connection::default() }
     }
 
     fn directed(line: ShellLine, connection: &Connection) -> String {

@@ -70,8 +70,10 @@ impl<'a> ImageCase<'a> {
         let facts = disk.facts()?;
         let storage = survey.storage_of(disk)?;
         let mapped = survey.mapped(disk);
-        let may_change_guest =
-            policy.allow(&storage.section.id).and_then(|()| safety::allow_guest(survey));
+        let may_change_guest = policy
+            .allow(&storage.section.id)
+            .and_then(|()| safety::allow_guest(survey))
+            .and_then(|()| safety::allow_storage(storage));
         let users = ImageClients::of(survey, disk, facts, &mapped);
         let harmless = users.let_map();
         let allow = |harmless: &[Watcher]| {

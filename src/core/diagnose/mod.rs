@@ -21,7 +21,7 @@
 //!   `lock-features-missing`, since a failure there is only a warning
 //! - `rbd map`: all findings about what the kernel refuses
 //! - give QEMU the disk, from machine version 10.0 on without a keyring: `qemu-key-missing`,
-//!   `qemu-key-outdated`
+//!   `qemu-key-outdated`; [`unusable_key`] says which starts need the storage's own key
 //! - set a cache policy on an EFI disk of librbd, which writes to the image: `rights-missing`,
 //!   `lock-stale`, `cluster-full`
 //! - map the TPM's image, whatever the storage says: as for krbd disks
@@ -80,6 +80,7 @@ pub mod start_verdict;
 mod tests;
 pub mod unmapping;
 mod unmounted;
+pub mod unusable_key;
 pub mod watch_of_failed_start;
 pub mod watchers;
 pub mod write_caches;
@@ -101,6 +102,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let survey = &*without_skipped_disks(survey, policy);
     findings.extend(guest::findings(survey, policy));
     findings.extend(guest_settings::findings(survey));
+    findings.extend(unusable_key::findings(survey));
     findings.extend(keys::findings(survey));
     findings.extend(cluster::findings(survey));
     findings.extend(protocol::of_qemu(survey, &policy.trigger));

@@ -10,7 +10,7 @@ use crate::diagnose::watch_of_failed_start::left_by_failed_start;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::krbd::Mapping;
 use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness};
-use crate::facts::survey::{DiskFacts, Survey};
+use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
@@ -50,6 +50,15 @@ pub fn allow_node(survey: &Survey) -> Result<(), String> {
         Reading::Known(false) => Err("the cluster has no quorum".into()),
         Reading::Unknown(failure) => unknown("whether the cluster has quorum", failure),
     }
+}
+
+/// # Errors
+/// Why no image on a storage may be changed, not even our own records on it.
+pub fn allow_storage(storage: &StorageFacts) -> Result<(), String> {
+    if storage.unusable_key.is_some() {
+        return Err(format!("the key of the storage {} does not work", storage.section.id));
+    }
+    Ok(())
 }
 
 fn unknown(what: &str, failure: &Failure) -> Result<(), String> {

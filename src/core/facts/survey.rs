@@ -17,7 +17,7 @@ use crate::facts::client_evidence::ClientEvidence;
 use crate::facts::krbd::{KernelFacts, Mapping, holders};
 use crate::facts::pve::connection::{Connection, rbd_arguments};
 use crate::facts::pve::guest::{Disk, DiskUsage, Guest};
-use crate::facts::pve::keyring::KeyringFacts;
+use crate::facts::pve::keyring::{KeyringFacts, UnusableKey};
 use crate::facts::pve::members::OwnerAway;
 use crate::facts::pve::qemu::{QemuFacts, QemuPorts};
 use crate::facts::pve::snippet::SnippetFacts;
@@ -188,8 +188,11 @@ pub struct MappingUsers {
 pub struct StorageFacts {
     /// The section of storage.cfg.
     pub section: RbdStorage,
-    /// How PVE reaches it.
+    /// The connection through which it was read: Proxmox VE's, or with an `unusable_key` QEMU's.
     pub connection: Connection,
+    /// Proxmox VE cannot connect with the storage's key, but this VM's start does not need to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unusable_key: Option<UnusableKey>,
     /// Index into [`Survey::clusters`].
     pub cluster: usize,
     /// What its user may do. Only read if a lock is to be broken.

@@ -3,7 +3,7 @@
 
 use crate::diagnose::objection::Objection;
 use crate::diagnose::start_verdict::StartVerdict;
-use crate::diagnose::{device, diagnose, lock_takeover};
+use crate::diagnose::{device, diagnose, lock_takeover, safety};
 use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
@@ -38,6 +38,9 @@ pub fn allow_now(
     if !wanted.iter().any(|it| is_same_image(it, action) && it.change == action.change) {
         let gone = || "a fresh check of the image shows that it is no longer needed".to_owned();
         return Err(Objection::No(source.why_not(survey, action).unwrap_or_else(gone)));
+    }
+    if let Some(storage) = survey.storages.get(&action.target.storage) {
+        safety::allow_storage(storage).map_err(Objection::No)?;
     }
     if let Change::RebuildObjectMap { snapshot } = &action.change {
         let unread = || Objection::No("a fresh check does not find the image".to_owned());

@@ -172,6 +172,7 @@ fn fill_storage(storage: &mut StorageFacts, last: &StorageFacts, has_unread_user
         keyring_written,
         section: _,
         connection: _,
+        unusable_key: _,
         cluster: _,
         qemu_keyring: _,
         reached_by_default: _,

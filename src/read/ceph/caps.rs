@@ -92,6 +92,7 @@ pub fn admin(root: &Root) -> Option<Connection> {
         mon_host: None,
         user: "admin".to_owned(),
         keyring: Some(file("/etc/pve/priv/ceph.client.admin.keyring")?),
+        ..Connection::default()
     })
 }
 

@@ -374,6 +374,7 @@ mod tests {
             mon_host: None,
             user: "admin".to_owned(),
             keyring: None,
+            ..Connection::default()
         }
     }
 

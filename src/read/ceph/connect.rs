@@ -10,6 +10,7 @@ use crate::sys::limited_read::read_config;
 use crate::sys::process::{self, Status};
 use libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
 use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +59,12 @@ pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluste
     // ceph.conf and Ceph's defaults can name further files with keys.
     for option in ["keyring", "keyfile"] {
         refuse_too_large(&cluster.option(option).unwrap_or_default())?;
+    }
+    if connection.is_of_qemu && connection.keyring.is_none() {
+        let named = cluster.option("keyring").unwrap_or_default();
+        if let Some(keyring) = named.split([',', ';', ' ']).find(|path| Path::new(path).exists()) {
+            refuse_fatal_text(keyring, Origin::Keyring)?;
+        }
     }
     cluster.connect().or_failure(format_args!("connect to {}", describe_connection(connection)))?;
     Ok(Arc::new(cluster))
@@ -123,7 +130,7 @@ fn refuse_fatal_text(path: &str, origin: Origin) -> Result<(), Failure> {
 
 /// Describes a connection for messages: user, ceph.conf, monitors and keyring.
 pub fn describe_connection(connection: &Connection) -> String {
-    let Connection { conf, mon_host, user, keyring } = connection;
+    let Connection { conf, mon_host, user, keyring, .. } = connection;
     let mut words = format!("Ceph as client.{user}");
     for (label, value) in [("conf", conf), ("monitors", mon_host), ("keyring", keyring)] {
         if let Some(value) = value {
@@ -157,15 +164,15 @@ fn configure(
     if let Some(monitors) = &connection.mon_host {
         require("mon_host", monitors)?;
     }
-    // Proxmox VE always passes both (`PVE::CephConfig`): no keyring file means a cluster without
-    // cephx. The option that it uses, `auth_supported`, was removed in 20.2.4.
-    match &connection.keyring {
-        Some(keyring) => {
-            require("keyring", keyring)?;
-            // This is the default in every release.
-            try_set(AUTHENTICATION, "cephx");
-        }
-        None => require(AUTHENTICATION, "none")?,
+    if let Some(keyring) = &connection.keyring {
+        require("keyring", keyring)?;
+    }
+    // The option that Proxmox VE uses, `auth_supported`, was removed in 20.2.4.
+    match connection.authentication() {
+        // This is the default in every release.
+        Some(method @ "cephx") => try_set(AUTHENTICATION, method),
+        Some(method) => require(AUTHENTICATION, method)?,
+        None => {}
     }
     for option in TIMEOUTS {
         try_set(option, &ceph_call_timeout(deadline).as_secs().to_string());
@@ -205,6 +212,7 @@ mod tests {
             mon_host: None,
             user: "admin".to_owned(),
             keyring: Some("/etc/pve/priv/ceph/vms.keyring".to_owned()),
+            ..Connection::default()
         };
         let expected =
             "Ceph as client.admin, conf /etc/pve/ceph.conf, keyring /etc/pve/priv/ceph/vms.keyring";

@@ -20,7 +20,7 @@ pub fn is_reached_by_default(connection: &Connection) -> bool {
 }
 
 fn is_reached_by(default_conf: &Path, connection: &Connection) -> Option<bool> {
-    let Connection { conf: Some(conf), mon_host: None, user, keyring: Some(own) } = connection
+    let Connection { conf: Some(conf), mon_host: None, user, keyring: Some(own), .. } = connection
     else {
         return None;
     };
@@ -54,6 +54,7 @@ mod tests {
             mon_host: None,
             user: "admin".to_owned(),
             keyring: Some(keyring("own", "AQAA")),
+            ..Connection::default()
         };
         assert_eq!(is_reached_by(&link, &own), Some(true));
         assert_ne!(is_reached_by(&directory.path().join("none"), &own), Some(true));

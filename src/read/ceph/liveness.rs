@@ -260,6 +260,7 @@ mod tests {
                 mon_host: Some(list.to_owned()),
                 user: "admin".to_owned(),
                 keyring: None,
+                ..Connection::default()
             };
             let groups = group_monitors(monitor_hosts(&connection)).unwrap();
             assert_eq!(lacks_majority(&groups, &addresses(greeted)), is_away, "{list}: {greeted}");

@@ -136,6 +136,7 @@ mod tests {
             mon_host: None,
             user: user.to_owned(),
             keyring: Some(at("own")),
+            ..Connection::default()
         }
     }
 

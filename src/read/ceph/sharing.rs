@@ -47,7 +47,7 @@ type Content = Result<Vec<u8>, String>;
 
 impl ConnectionIdentity {
     fn of(connection: &Connection) -> Self {
-        let Connection { conf, mon_host, user, keyring } = connection;
+        let Connection { conf, mon_host, user, keyring, .. } = connection;
         let content = |path: &String| read_config(path).map_err(|_| path.clone());
         let monitors = |list: &String| {
             let names = list.split([',', ';', ' ']).filter(|name| !name.is_empty());
@@ -75,7 +75,7 @@ mod tests {
     }
 
     fn connection(conf: Option<String>, user: &str, keyring: Option<String>) -> Connection {
-        Connection { conf, mon_host: None, user: user.to_owned(), keyring }
+        Connection { conf, mon_host: None, user: user.to_owned(), keyring, ..Connection::default() }
     }
 
     #[test]

@@ -17,8 +17,8 @@ use crate::read::ceph::default_client::is_reached_by_default;
 use crate::read::ceph::mon_reachability;
 use crate::read::ceph::sharing::share;
 use crate::read::fsids::Fsids;
-use crate::read::gather::SurveyOptions;
 use crate::read::gather::node::node_facts;
+use crate::read::gather::{SurveyOptions, as_qemu};
 use crate::read::keyring::keyring_facts;
 use crate::read::krbd;
 use crate::read::pve::connection::connection;
@@ -47,7 +47,8 @@ pub fn read_images(
     let counts: Vec<usize> = own.iter().map(Vec::len).collect();
     let mut disks: Vec<DiskFacts> = own.into_iter().flatten().collect();
     let node = node_name(root)?;
-    let ((storages, clusters), names) = ask_ceph(root, options, &node, &mut disks);
+    let by_pve = |section: &RbdStorage| connection(root, section);
+    let ((storages, clusters), names) = ask_ceph(root, options, &node, &by_pve, &mut disks);
     let quorate = quorate(root);
     let kernel = krbd::gather(root);
     let mut disks = disks.into_iter();
@@ -67,6 +68,7 @@ pub fn read_images(
             checked_despite: Vec::new(),
         });
     }
+    as_qemu::read_again(root, options, &mut surveys);
     client_evidence::add_client_evidence(root, &mut surveys, limit);
     // This removes the watches of clients known to be dead, so it comes before every topic.
     surveys.iter_mut().for_each(previous_boot_clients::add_dead_clients);
@@ -104,10 +106,11 @@ fn disks_to_read(guest: &Guest, only: Option<&Spec>, options: &SurveyOptions) ->
 }
 
 /// Reads the images of all disks, querying the clusters in parallel over one connection each.
-fn ask_ceph(
+pub(super) fn ask_ceph(
     root: &Root,
     options: &SurveyOptions,
     node: &str,
+    connection_of: &dyn Fn(&RbdStorage) -> Result<Connection, Failure>,
     disks: &mut [DiskFacts],
 ) -> (StoragesAndClusters, ListedPools) {
     let &SurveyOptions { config, list, limit, on_image, .. } = options;
@@ -122,7 +125,7 @@ fn ask_ceph(
         storages.insert(section.id.clone(), storage(section, connection, cluster, &check));
     };
     for section in ids.union(&listed).filter_map(|id| config.rbd(id)) {
-        match connection(root, section) {
+        match connection_of(section) {
             Ok(connection) => {
                 reachable.push(section);
                 connections.push(connection);
@@ -174,7 +177,7 @@ fn ask_ceph(
 }
 
 /// Returns only the storages and clusters that these disks use, with the clusters renumbered.
-fn storages_and_clusters_of(
+pub(super) fn storages_and_clusters_of(
     disks: &[DiskFacts],
     storages: &BTreeMap<String, StorageFacts>,
     clusters: &[Reading<ClusterFacts>],
@@ -212,6 +215,7 @@ fn storage(
         section: section.clone(),
         reached_by_default: is_reached_by_default(&connection),
         connection,
+        unusable_key: None,
         cluster,
         caps: None,
         may_write: None,

@@ -1,6 +1,7 @@
 //! Builds a survey from Proxmox VE's config files, this node's kernel, and the Ceph clusters that
 //! hold the guest's disks. [`images`] creates it, and [`gather`] lists what is added to it.
 
+mod as_qemu;
 mod image_users;
 mod images;
 mod mappings;

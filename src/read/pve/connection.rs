@@ -25,6 +25,7 @@ pub fn connection(root: &Root, storage: &RbdStorage) -> Result<Connection, Failu
         mon_host: monitors.filter(|list| is_true(list.as_bytes())),
         user: user.unwrap_or_else(|| "admin".to_owned()),
         keyring: existing(root, &format!("{private}.keyring"))?,
+        ..Connection::default()
     })
 }
 

@@ -240,9 +240,12 @@ impl QemuAnswers {
         })
     }
 
-    /// Returns a disk's cache mode when QEMU has not listed its nodes. The throttle filter's own
-    /// cache mode says nothing about the disk's.
+    /// Returns a disk's cache mode when QEMU has not listed its nodes. A filter's own cache mode
+    /// says nothing about the disk's.
     fn cache(&self, top: &BlockNode, below: Option<&str>) -> Option<CacheInfo> {
+        if top.is_backup_filter() {
+            return None;
+        }
         let Some(below) = below else { return Some(top.cache) };
         let mut started_with = self.started_with.iter();
         let node = started_with.find(|node| node.node_name.as_ref() == Some(&top.name))?.below()?;

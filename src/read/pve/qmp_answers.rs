@@ -89,6 +89,8 @@ pub struct CacheInfo {
 #[serde(default, rename_all = "kebab-case")]
 pub struct BlockImageInfo {
     filename: String,
+    /// The node's driver.
+    format: String,
     pub virtual_size: u64,
     backing_image: Option<Box<BlockImageInfo>>,
 }
@@ -141,6 +143,8 @@ struct GraphEdge {
     child: u64,
     /// The child's role: `root`, `file`, `backing`.
     name: String,
+    /// What the parent may do with the child: `consistent-read`, `write`.
+    perm: Option<Vec<String>>,
 }
 
 /// The options of a block node, as in `-blockdev` or after `json:` in a file's name. Each driver
@@ -202,9 +206,32 @@ impl BlockDeviceInfo {
         let images = std::iter::successors(self.image.as_ref(), |it| it.backing_image.as_deref());
         [self.node.file.as_str()].into_iter().chain(images.map(|image| image.filename.as_str()))
     }
+
+    /// Returns the disk as it is below the filter of a backup. QEMU opens that filter for writing
+    /// even on a read-only drive, but passes on only the permissions that the drive's users hold.
+    /// The disk stays as it is if the graph does not show the filter's child.
+    pub fn below_backup_filter(mut self, graph: &BlockGraph) -> Self {
+        if !self.node.is_backup_filter() {
+            return self;
+        }
+        let children = graph.children(&self.node.name);
+        let edge = children.iter().find(|edge| edge.name == "file");
+        let Some(permissions) = edge.and_then(|edge| edge.perm.as_ref()) else { return self };
+        self.ro = permissions.iter().all(|permission| permission == "consistent-read");
+        if let Some(below) = self.image.as_ref().and_then(|image| image.backing_image.as_ref()) {
+            self.node.drv.clone_from(&below.format);
+            self.node.file.clone_from(&below.filename);
+        }
+        self
+    }
 }
 
 impl BlockNode {
+    /// Whether it is the filter that a backup puts on top of a drive.
+    pub fn is_backup_filter(&self) -> bool {
+        self.drv == "copy-before-write"
+    }
+
     /// Returns the options in the file's name, if that is not a plain path.
     pub fn options(&self) -> Option<NodeOptions> {
         serde_json::from_str(self.file.strip_prefix("json:")?).ok()

@@ -502,7 +502,7 @@ impl RescueRun<'_> {
     /// Returns QEMU's options for opening the image, from the storage's connection and the disk.
     fn image(&self, reopen: &Reopen, connection: &Connection) -> Result<Value, Failure> {
         let Reopen { key, target, drive, size, .. } = reopen;
-        let Connection { conf, mon_host, user, keyring } = connection;
+        let Connection { conf, mon_host, user, keyring, .. } = connection;
         let authentication = if keyring.is_some() { "cephx" } else { "none" };
         let settings = [
             ("auth_client_required", Some(authentication)),

@@ -218,6 +218,7 @@ mod tests {
             mon_host: None,
             user,
             keyring: None,
+            ..Connection::default()
         });
         let is_lent = |now| kept.lend(now).is_some();
         let first = Instant::now();

@@ -18,6 +18,7 @@ fn main() -> anyhow::Result<()> {
         mon_host: None,
         user: user.clone(),
         keyring: Some(keyring.clone()),
+        ..Connection::default()
     };
     let specs = images.iter().map(|text| spec(text)).collect::<anyhow::Result<Vec<_>>>()?;
     let begun = Instant::now();

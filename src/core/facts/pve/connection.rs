@@ -1,10 +1,11 @@
 //! How Proxmox VE reaches a storage's cluster: ceph.conf, monitors, user and keyring.
 
+use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::pve::storage::RbdStorage;
 use serde::{Deserialize, Serialize};
 
 /// The connection options of one rbd storage (`PVE::CephConfig::ceph_connect_option`).
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Connection {
     /// `/etc/pve/ceph.conf`, or the external storage's own conf if that file exists. The path
@@ -17,22 +18,54 @@ pub struct Connection {
     /// The keyring's path, including the root prefix, if the file exists. Its content is never
     /// stored here.
     pub keyring: Option<String>,
+    /// It is the connection that a VM's QEMU makes, and not that of Proxmox VE's `rbd`. Without a
+    /// `keyring`, ceph.conf then says where the key is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_of_qemu: bool,
 }
 
 impl Connection {
     /// Returns a placeholder for options that could not be determined. It is never used to connect.
     pub fn unknown(storage: &RbdStorage) -> Self {
         let user = storage.username.clone().unwrap_or_else(|| "admin".to_owned());
-        Self { conf: None, mon_host: None, user, keyring: None }
+        Self { user, ..Self::default() }
+    }
+
+    /// Returns the connection that QEMU makes for a disk of this storage, or `None` if Proxmox VE
+    /// gives QEMU all that it gives `rbd` (`path` and `qemu_blockdev_options` in
+    /// `PVE::Storage::RBDPlugin`).
+    pub fn of_qemu(&self, by_blockdev: bool) -> Option<Self> {
+        let has_keyring = self.keyring.is_some();
+        if self.mon_host.is_some() && !(by_blockdev && has_keyring) {
+            return None;
+        }
+        Some(Self {
+            // Proxmox VE names the user only if the storage has a keyring.
+            user: if has_keyring { self.user.clone() } else { ADMIN.to_owned() },
+            keyring: if by_blockdev { None } else { self.keyring.clone() },
+            is_of_qemu: true,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the value of `auth_client_required`, or `None` if that is left to ceph.conf. For
+    /// Proxmox VE, a storage without a keyring is on a cluster without cephx.
+    pub fn authentication(&self) -> Option<&'static str> {
+        if self.is_of_qemu && self.mon_host.is_none() {
+            None
+        } else if self.is_of_qemu || self.keyring.is_some() {
+            Some("cephx")
+        } else {
+            Some("none")
+        }
     }
 
     /// Returns the options with which `ceph`, `rbd` and `rados` make this connection.
     pub fn options(&self) -> Vec<String> {
-        let authentication = if self.keyring.is_some() { "cephx" } else { "none" };
         given(&[
             ("-c", self.conf.as_deref()),
             ("-m", self.mon_host.as_deref()),
-            ("--auth_client_required", Some(authentication)),
+            ("--auth_client_required", self.authentication()),
             ("-n", Some(&format!("client.{}", self.user))),
             ("--keyring", self.keyring.as_deref()),
         ])

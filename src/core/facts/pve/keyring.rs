@@ -2,8 +2,10 @@
 
 use crate::base::command::Command;
 use crate::base::quote::quoted;
-use crate::base::reading::Reading;
+use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::keyring::Keyring;
+use crate::facts::ceph::mon_reachability::MonReachability;
+use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
 use crate::rbd::findings::ShellLine;
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,24 @@ pub struct KeyringFacts {
     pub content: Reading<Keyring>,
     /// Proxmox VE's own check accepts it.
     pub accepted: Reading<bool>,
+}
+
+/// Proxmox VE's connection for a storage, which fails because of the storage's key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct UnusableKey {
+    /// The options that Proxmox VE gives to `rbd`.
+    pub connection: Connection,
+    /// Why that connection fails.
+    pub failure: Failure,
+    /// Facts about the storage's keyring; `None` without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyring: Option<KeyringFacts>,
+    /// What was found out about the monitors after the failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reachability: Option<MonReachability>,
+    /// Whether the VM's disks are attached with `-blockdev`; `None` if unknown.
+    pub by_blockdev: Option<bool>,
 }
 
 /// Returns shell commands that rewrite a storage's keyring in a form that every version of Ceph and

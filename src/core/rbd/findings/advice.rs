@@ -87,6 +87,13 @@ advice! {
         "rbd-preflight does not know the cause (ruled out: {ruled_out}). Please file an issue with \
             the file that `rbd-preflight check {vmid} --save-survey {vmid}.json` writes and the \
             output of `rbd-preflight doctor --json`: they contain names and addresses, but no keys";
+    // The summaries of a finding about a storage's key, for a VM whose QEMU connects without it.
+    KeyNotNeededByStart { storage } Anytime
+        "the key of the storage {storage} is wrong or missing, so backups and snapshots will fail; \
+            this VM does not need it to start";
+    KeyPerhapsNeededByStart { storage } Anytime
+        "the key of the storage {storage} is wrong or missing, so backups and snapshots will fail; \
+            the start fails too if the VM's machine version is older than 10.0";
     // Added to advice about a storage with a `monhost`.
     AdministerExternalCluster Anytime
         "The cluster is external, and `ceph` needs its admin key: run `ceph` on one of that \

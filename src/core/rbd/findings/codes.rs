@@ -205,13 +205,13 @@ codes! { findings {
         "the Ceph cluster does not answer; Proxmox VE would wait for it indefinitely"
         Anytime
         "check the monitors, the OSDs and the network, then try again";
-    ClusterAuthFailed "cluster-auth-failed" Blocker
+    ClusterAuthFailed "cluster-auth-failed" Blocker/Warning
         "the Ceph cluster refuses the storage's user or key"
         Anytime
         "Compare the storage's keyring with the key that the cluster has for the user (`ceph auth \
             get client.USER`). If they differ, back up the keyring and write the cluster's key to \
             it";
-    KeyringUnreadable "keyring-unreadable" Blocker
+    KeyringUnreadable "keyring-unreadable" Blocker/Warning
         was ClusterAuthFailed ClusterUnreachable
         "Ceph's libraries on this node cannot read the storage's keyring; QEMU and rbd use the \
             same libraries"
@@ -304,11 +304,11 @@ codes! { findings {
         "Set the same MTU on the interfaces and bridges of all nodes, and on every switch and \
             tunnel between them. Until then, lower the MTU of this node (`ip link set DEVICE mtu \
             1500`); reads and writes of running guests may stall for a few seconds";
-    KeyringMissing "keyring-missing" Blocker was ClusterAuthFailed
+    KeyringMissing "keyring-missing" Blocker/Warning was ClusterAuthFailed
         "the storage has no keyring, but its cluster requires authentication"
         Anytime
         "write the user's key to the storage's keyring";
-    KeyringWithoutUser "keyring-without-user" Blocker was ClusterAuthFailed
+    KeyringWithoutUser "keyring-without-user" Blocker/Warning was ClusterAuthFailed
         "the storage's keyring has no key for the storage's user"
         Anytime
         "correct the storage's `username`, or write that user's key to the keyring";

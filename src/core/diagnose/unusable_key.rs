@@ -1,0 +1,110 @@
+//! A storage whose own key does not work, and the VMs that start all the same. Pure.
+//!
+//! Proxmox VE gives the storage's keyring to `rbd`, but not always to QEMU
+//! ([`Connection::of_qemu`]). If a start runs no `rbd` for that storage, only QEMU's connection
+//! decides whether the VM starts.
+
+use crate::base::reading::{Failure, Origin, Reading};
+use crate::diagnose::connection_failure::{Attempt, attempt};
+use crate::diagnose::finding::Finding;
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::guest::{Disk, Guest, RbdDriver, Role};
+use crate::facts::pve::keyring::UnusableKey;
+use crate::facts::survey::{StorageFacts, Survey};
+use crate::rbd::findings::{Advice, Code, Severity};
+
+/// The reasons for a failed connection that lie in the storage's keyring.
+const OF_KEYRING: [Code; 4] = [
+    Code::ClusterAuthFailed,
+    Code::KeyringMissing,
+    Code::KeyringUnreadable,
+    Code::KeyringWithoutUser,
+];
+
+/// Returns the failure of a storage's connection, if its keyring is the cause. A keyring that
+/// Proxmox VE's own check rejects does not count, because that check ends every start.
+pub fn failure_of_key<'a>(survey: &'a Survey, storage: &StorageFacts) -> Option<&'a Failure> {
+    let failure = survey.clusters.get(storage.cluster)?.failure()?;
+    if storage.keyring.as_ref().is_some_and(|keyring| keyring.accepted == Reading::Known(false)) {
+        return None;
+    }
+    let cause = attempt("", storage, &storage.section.id, failure).why().code;
+    if OF_KEYRING.contains(&cause) { Some(failure) } else { None }
+}
+
+/// Returns QEMU's connection for a storage, if that is the only one that the guest's start makes.
+/// If it is not known whether the VM gets `-blockdev`, the form that needs less is assumed.
+pub fn only_connection_of_start(
+    guest: &Guest,
+    storage: &StorageFacts,
+    by_blockdev: Option<bool>,
+) -> Option<Connection> {
+    let disks = guest.disks.iter().filter(|disk| disk.storage == storage.section.id);
+    let disks: Vec<&Disk> = disks.filter(|disk| is_part_of_start(disk)).collect();
+    for form in [true, false] {
+        let is_possible = by_blockdev.is_none_or(|known| known == form);
+        if is_possible && !disks.iter().any(|disk| needs_rbd(disk, form)) {
+            return storage.connection.of_qemu(form);
+        }
+    }
+    None
+}
+
+fn is_part_of_start(disk: &Disk) -> bool {
+    let is_dropped = disk.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option);
+    disk.is_needed_at_start() && !is_dropped
+}
+
+/// Whether Proxmox VE runs `rbd` for this disk during a start, and fails if `rbd` does.
+fn needs_rbd(disk: &Disk, by_blockdev: bool) -> bool {
+    match disk.role {
+        // It looks for the image, and creates it if `rbd` does not show it.
+        Role::Cloudinit => true,
+        // It removes the image once the VM has resumed.
+        Role::Vmstate => true,
+        // It sets the image's cache policy.
+        Role::Efi if by_blockdev => true,
+        _ => disk.access == RbdDriver::Krbd,
+    }
+}
+
+/// Whether a failure of QEMU's connection leaves it open if QEMU's key works.
+pub fn leaves_key_open(failure: &Failure) -> bool {
+    failure.is_no_answer() || matches!(failure.origin, Origin::Late | Origin::Own)
+}
+
+/// Returns a warning for each storage whose key does not work, with the cure for that key.
+pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
+    let source = format!("check {}", survey.guest.vmid);
+    let mut findings = Vec::new();
+    for (id, storage) in &survey.storages {
+        let Some(key) = &storage.unusable_key else { continue };
+        let attempt = Attempt {
+            source: &source,
+            storages: id,
+            section: &storage.section,
+            connection: &key.connection,
+            keyring: key.keyring.as_ref(),
+            reachability: key.reachability.as_ref(),
+            failure: &key.failure,
+        };
+        findings.push(Finding {
+            severity: Severity::Warning,
+            summary: summary(storage, key).text(),
+            storages: vec![id.clone()],
+            ..attempt.why()
+        });
+    }
+    findings
+}
+
+fn summary(storage: &StorageFacts, key: &UnusableKey) -> Advice {
+    let with_drive = key.connection.of_qemu(false);
+    let depends_on_form = with_drive.as_ref() != Some(&storage.connection);
+    let storage = storage.section.id.clone();
+    if key.by_blockdev.is_none() && depends_on_form {
+        Advice::KeyPerhapsNeededByStart { storage }
+    } else {
+        Advice::KeyNotNeededByStart { storage }
+    }
+}
