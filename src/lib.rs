@@ -29,7 +29,8 @@
 macro_rules! errln {
     ($($arg:tt)*) => {{
         use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), $($arg)*);
+        let line = $crate::sys::terminal::readable(format_args!($($arg)*));
+        let _ = writeln!(std::io::stderr(), "{line}");
     }};
 }
 

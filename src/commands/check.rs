@@ -6,6 +6,7 @@ use crate::change::session::GuestSession;
 use crate::commands::checker::Checker;
 use crate::commands::cli::{CheckFilter, CheckOptions};
 use crate::commands::lost_guest::refuse_lost_guest;
+use crate::commands::print_exactly;
 use crate::commands::{check_here, gravest, guests, other_nodes, saved_survey, show};
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
@@ -137,7 +138,7 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         });
         let nodes =
             if options.guests.all { other_nodes::ask_for_attached(root, left) } else { Vec::new() };
-        out!("{}", prometheus::metrics_text(&results, &nodes, at, took));
+        print_exactly(&prometheus::metrics_text(&results, &nodes, at, took));
         return Ok(Exit::Ready);
     } else {
         print_many(checker, &results, options);

@@ -4,6 +4,7 @@ use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Reading;
 use crate::read::pve::node::{is_clustered, pve_has_quorum, quorate};
 use crate::sys::root::Root;
+use crate::sys::terminal::readable;
 use anyhow::Result;
 use std::io::{IsTerminal, Write};
 use std::thread::sleep;
@@ -19,7 +20,7 @@ pub fn confirm(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
             --dry-run to see the commands";
         return Err(ExitCodeError::error(Exit::Usage, why));
     }
-    eprint!("{}Continue? [y/N] ", show());
+    eprint!("{}", readable(format_args!("{}Continue? [y/N] ", show())));
     std::io::stderr().flush()?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;

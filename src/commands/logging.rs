@@ -19,14 +19,15 @@ impl Log for Both {
     }
 
     fn log(&self, record: &Record) {
+        let message = plain(&record.args().to_string());
         if record.level() <= JOURNAL {
             if let Some(journal) = &self.journal {
-                journal.log(record);
+                journal.log(&record.to_builder().args(format_args!("{message}")).build());
             }
         }
         if record.level() <= self.stderr {
             let level = record.level().as_str().to_lowercase();
-            errln!("rbd-preflight: {level}: {}", plain(&record.args().to_string()));
+            errln!("rbd-preflight: {level}: {message}");
         }
     }
 

@@ -31,6 +31,7 @@ use crate::report::layout::hanging;
 use crate::report::text;
 use crate::sys::exit::exit_process;
 use crate::sys::stdout::width;
+use crate::sys::terminal::readable;
 use serde_json::Value;
 use std::fmt;
 use std::io::{self, IsTerminal, Write as _};
@@ -48,17 +49,24 @@ pub fn show(
     }
 }
 
+/// Writes text for people to stdout, as [`print_exactly`] does. JSON has no control characters
+/// left, so it stays as it is.
+pub(crate) fn print(arguments: fmt::Arguments) {
+    print_exactly(&readable(arguments));
+}
+
 /// Writes to stdout. On a broken pipe (`check 516 | head`) the process exits quietly. Any other
 /// error, such as a full disk, is reported and fatal, so a truncated report cannot pass as
 /// complete.
-pub(crate) fn print(arguments: fmt::Arguments) {
-    if let Err(error) = crate::sys::stdout::stdout().write_fmt(arguments) {
+pub(crate) fn print_exactly(text: &str) {
+    if let Err(error) = crate::sys::stdout::stdout().write_all(text.as_bytes()) {
         exit_process(if is_lost(&error) { Exit::Error } else { Exit::Ready })
     }
 }
 
 /// Writes progress to stdout. A write error does not interrupt the work.
 fn print_meanwhile(text: &str) {
+    let text = readable(format_args!("{text}"));
     if let Err(error) = crate::sys::stdout::stdout().write_all(text.as_bytes()) {
         is_lost(&error);
     }

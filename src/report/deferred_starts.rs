@@ -16,7 +16,7 @@ const LOG: &str = "journalctl -u rbd-preflight-late-start";
 /// Returns briefly why a guest is waiting, naming what is missing if that is known.
 pub fn reason(finding: &Finding) -> String {
     match finding.code {
-        Code::MonitorsTooFew | Code::OsdsSilent => first_clause(&finding.detail).to_owned(),
+        Code::MonitorsTooFew | Code::OsdsSilent => first_clause(&finding.short_detail()).to_owned(),
         _ => first_clause(&finding.summary).to_owned(),
     }
 }

@@ -140,9 +140,10 @@ pub fn disks(guest: &Guest) -> Value {
 fn disk(disk: &Disk) -> Value {
     let mut value = json!(disk);
     value["pve_drops"] = json!(disk.pve_drops.as_ref().map(|dropped| &dropped.why));
-    // The schema allows no additional fields in a disk. Findings report problems with these two.
+    // The schema allows no additional fields in a disk. Findings report problems with these.
+    let left_out = ["named_size", "native_aio_cached", "split_by_qemu"];
     if let Some(fields) = value.as_object_mut() {
-        fields.retain(|field, _| !["named_size", "native_aio_cached"].contains(&field.as_str()));
+        fields.retain(|field, _| !left_out.contains(&field.as_str()));
     }
     value
 }

@@ -30,7 +30,7 @@ use std::fmt::Write as _;
 pub enum Detail {
     /// Notes that most guests have are counted, not shown.
     Short,
-    /// Also shows all notes and the images' features.
+    /// Also shows all notes, the images' features, and long lists in full.
     Full,
 }
 
@@ -71,7 +71,9 @@ pub fn plan(report: &GuestReport, width: Option<usize>) -> String {
         rechecked_script(&source, steps)
     };
     let is_left = |f: &Finding| f.severity > Severity::Note && f.remedy.actions.is_empty();
-    let left = problems(report, true, is_left, inner).concat();
+    let left =
+        problems(report, Layout { images: true, detail: Detail::Short, width: inner }, is_left)
+            .concat();
     comments(&heading(report, inner), None) + &commands + &comments(&left, None)
 }
 
@@ -88,10 +90,8 @@ fn needs_own_steps(planned: &[ActionReport]) -> bool {
 /// `VM 516 "web" on pve1: blocked: scsi1: the image does not exist in its pool (and 1 more)`
 pub fn heading(report: &GuestReport, width: Option<usize>) -> String {
     let verdict = report.verdict();
-    let others =
-        same_problems(report.findings.iter().filter(|finding| finding.severity > Severity::Note));
-    let more =
-        if others.len() > 1 { format!(" (and {} more)", others.len() - 1) } else { String::new() };
+    let serious = report.findings.iter().filter(|finding| finding.severity > Severity::Note);
+    let more = more_problems(&same_problems(serious));
     let problem = gravest_problem(report).map(|(code, why)| (code, why + &more));
     let text = match (problem, report.disk_risk()) {
         // That finding's own summary says that the disk reads zeros.
@@ -110,6 +110,20 @@ pub fn heading(report: &GuestReport, width: Option<usize>) -> String {
         (None, _) => without_obstacle(report),
     };
     hanging(&format!("{}: ", title(&report.survey.guest)), &text, width) + "\n"
+}
+
+/// Returns ` (and 2 more)` for the problems after the first. Mere consequences do not count.
+fn more_problems(groups: &[Vec<&Finding>]) -> String {
+    let independent = groups.iter().filter(|group| cause_of(group[0], groups).is_none());
+    match independent.count() {
+        0 | 1 => String::new(),
+        count => format!(" (and {} more)", count - 1),
+    }
+}
+
+/// Returns the index of the problem of which a finding is only a consequence.
+fn cause_of(finding: &Finding, groups: &[Vec<&Finding>]) -> Option<usize> {
+    groups.iter().position(|group| Some(group[0].code) == finding.caused_by)
 }
 
 /// Returns the heading's text for a guest whose disks are at risk. `why` is its gravest problem.
@@ -164,7 +178,7 @@ pub fn not_checked(findings: &[Finding]) -> Option<String> {
 fn with_place(group: &[&Finding]) -> String {
     let place = place(group, false);
     let place = if place.is_empty() { place } else { place + ": " };
-    place + &group[0].summary
+    place + &shown(&group[0].summary)
 }
 
 /// Returns the code and description of the most severe problem, or `None` if there is none.
@@ -179,7 +193,7 @@ fn details(report: &GuestReport, detail: Detail, images: bool, width: Option<usi
     let is_quiet = |f: &Finding| {
         detail == Detail::Short && f.severity == Severity::Note && f.code.has(Trait::Quiet)
     };
-    let shown = problems(report, images, |finding| !is_quiet(finding), width);
+    let shown = problems(report, Layout { images, detail, width }, |finding| !is_quiet(finding));
     let mut out: String = shown.into_iter().map(|problem| "\n".to_owned() + &problem).collect();
     let hidden = same_problems(report.findings.iter().filter(|finding| is_quiet(finding))).len();
     if hidden > 0 {
@@ -188,17 +202,28 @@ fn details(report: &GuestReport, detail: Detail, images: bool, width: Option<usi
     out
 }
 
-/// Formats the findings below the heading. Set `images` if no table shows the disks' image names.
-fn problems(
-    report: &GuestReport,
+/// How findings are formatted.
+#[derive(Clone, Copy)]
+struct Layout {
+    /// Whether the disks' image names are shown, which is needed if no table has them.
     images: bool,
-    shown: impl Fn(&Finding) -> bool,
+    detail: Detail,
     width: Option<usize>,
-) -> Vec<String> {
+}
+
+/// Formats the findings below the heading.
+fn problems(report: &GuestReport, layout: Layout, shown: impl Fn(&Finding) -> bool) -> Vec<String> {
     let groups = same_problems(&report.findings);
     let in_heading = gravest(&groups, report.verdict());
-    let shown = groups.iter().enumerate().filter(|(_, group)| shown(group[0]));
-    shown.map(|(number, group)| problem(group, images, in_heading != Some(number), width)).collect()
+    let mut indices: Vec<usize> = (0..groups.len()).filter(|at| shown(groups[*at][0])).collect();
+    // The heading may name a warning that is the cause of what stops the start.
+    let is_cause = groups
+        .iter()
+        .any(|group| in_heading.is_some() && cause_of(group[0], &groups) == in_heading);
+    if is_cause {
+        indices.sort_by_key(|at| Some(*at) != in_heading);
+    }
+    indices.into_iter().map(|at| problem(&groups, at, in_heading != Some(at), layout)).collect()
 }
 
 /// Returns the index of the problem that the heading names, or `None` if there is none.
@@ -209,7 +234,7 @@ fn gravest(groups: &[Vec<&Finding>], verdict: Verdict) -> Option<usize> {
     let first =
         groups.iter().position(|group| group[0].severity > Severity::Note || repaired(group[0]))?;
     if groups[first][0].severity > Severity::Warning {
-        return Some(first);
+        return cause_of(groups[first][0], groups).or(Some(first));
     }
     let risks = groups.iter().enumerate();
     let risks = risks.filter_map(|(index, group)| Some((DiskRisk::of(group[0])?, index)));
@@ -265,10 +290,7 @@ pub fn next_step(report: &GuestReport) -> Option<String> {
 pub fn first_reason(report: &GuestReport) -> String {
     let groups = same_problems(report.start_verdict().reasons());
     let Some(group) = groups.first() else { return String::new() };
-    let place = Some(place(group, false)).filter(|place| !place.is_empty());
-    let more =
-        if groups.len() > 1 { format!(" (and {} more)", groups.len() - 1) } else { String::new() };
-    format!("{}{}{more}", place.map(|place| place + ": ").unwrap_or_default(), group[0].summary)
+    with_place(group) + &more_problems(&groups)
 }
 
 /// Returns advice on overriding a refusal, if that can help and risks no data. `start --ignore`
@@ -301,16 +323,21 @@ pub fn findings<'a>(
     findings: impl IntoIterator<Item = &'a Finding>,
     width: Option<usize>,
 ) -> String {
-    same_problems(findings).iter().map(|group| problem(group, true, true, width)).collect()
+    let groups = same_problems(findings);
+    let layout = Layout { images: true, detail: Detail::Short, width };
+    (0..groups.len()).map(|at| problem(&groups, at, true, layout)).collect()
 }
 
-/// Formats one group of findings. `images` adds the image names, and `summary` adds the summary,
-/// which is otherwise in the heading.
-fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>) -> String {
+/// Formats one of the groups of findings. `summary` adds its summary, which is otherwise in the
+/// heading. A consequence does not repeat the advice for its cause.
+fn problem(groups: &[Vec<&Finding>], index: usize, summary: bool, layout: Layout) -> String {
+    let Layout { images, detail, width } = layout;
+    let group = &groups[index];
     let finding = group[0];
     let remedy = &group[0].remedy;
+    let cause = cause_of(finding, groups).map(|cause| &groups[cause][0].remedy);
     let place = Some(place(group, images)).filter(|place| !place.is_empty());
-    let summary = summary.then(|| finding.summary.clone());
+    let summary = summary.then(|| shown(&finding.summary));
     let text = place.into_iter().chain(summary).collect::<Vec<_>>().join(": ");
     let ignored = match (finding.ignored, finding.ignored_once) {
         (false, _) => "",
@@ -320,14 +347,18 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
     let text = format!("{text} [{}{ignored}]", finding.code);
     let mut out = hanging(&format!("{:<8} ", finding.severity), text.trim_start(), width) + "\n";
     let mut line = |label: &str, text: &str| {
-        let _ = writeln!(out, "{}", hanging(&format!("         {label} "), &shown(text), width));
+        let _ = writeln!(out, "{}", hanging(&format!("         {label} "), text, width));
     };
     let same_details =
         group_similar(group.iter().copied(), |one, other| one.detail == other.detail);
     for same in same_details.iter().filter(|same| !same[0].detail.is_empty()) {
+        let seen = match detail {
+            Detail::Short => shown(&same[0].short_detail()),
+            Detail::Full => plain(&same[0].detail),
+        };
         match same_details.len() {
-            1 => line("seen:  ", &finding.detail),
-            _ => line("seen:  ", &format!("{}: {}", self::place(same, false), same[0].detail)),
+            1 => line("seen:  ", &seen),
+            _ => line("seen:  ", &format!("{}: {seen}", self::place(same, false))),
         }
     }
     let label = match remedy.kind {
@@ -341,18 +372,20 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
     };
     let mut label = label;
     let advice = shared_advice(group);
-    for step in steps(&advice) {
-        line(label, step);
+    let given = cause.map(|cause| steps(&cause.text)).unwrap_or_default();
+    for step in steps(&advice).into_iter().filter(|step| !given.contains(step)) {
+        line(label, &shown(step));
         label = "       ";
     }
     if let Some(why) = &remedy.unrepaired {
-        line("not done automatically:", why);
+        line("not done automatically:", &shown(why));
     }
     if remedy.kind != RemedyKind::Automatic {
         let mut commands: Vec<_> =
             group.iter().flat_map(|finding| &finding.remedy.commands).collect();
         commands.dedup();
         commands.retain(|command| !advice.contains(&format!("`{command}`")));
+        commands.retain(|command| !cause.is_some_and(|cause| cause.commands.contains(command)));
         out += &command_lines(&commands, width);
     }
     out
@@ -387,7 +420,12 @@ fn place(group: &[&Finding], images: bool) -> String {
 
 /// Formats a finding on one line: disk, summary, detail and code.
 pub fn finding_line(finding: &Finding) -> String {
-    sentence(finding.disk.as_deref(), &finding.summary, &finding.detail, finding.code.name())
+    sentence(
+        finding.disk.as_deref(),
+        &finding.summary,
+        &finding.short_detail(),
+        finding.code.name(),
+    )
 }
 
 /// Formats each problem on one line. If its disks differ in what was seen, the first stands for
@@ -397,12 +435,12 @@ pub fn problem_lines<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec
     for group in same_problems(findings) {
         let first = group[0];
         let detail = if group.iter().all(|finding| finding.detail == first.detail) {
-            first.detail.clone()
+            first.short_detail()
         } else if first.severity == Severity::Unknown || first.detail.is_empty() {
             lines.extend(group.into_iter().map(finding_line));
             continue;
         } else {
-            format!("for example, {}: {}", place(&[first], false), first.detail)
+            format!("for example, {}: {}", place(&[first], false), first.short_detail())
         };
         let disks = Some(place(&group, false)).filter(|disks| !disks.is_empty());
         lines.push(sentence(disks.as_deref(), &first.summary, &detail, first.code.name()));

@@ -17,6 +17,7 @@ pub mod root;
 pub mod shutdown;
 pub mod stdout;
 pub(crate) mod syscalls;
+pub mod terminal;
 pub mod time;
 pub mod watchdog;
 pub mod write;

@@ -100,7 +100,8 @@ pub fn paste(node: &Node, line: &str) -> Ran {
         PATH=$RBD_PREFLIGHT_ROOT/fakes:$RBD_PREFLIGHT_ROOT/pasted:$PATH
         mount -t tmpfs etc "$RBD_PREFLIGHT_ROOT/mnt" && cd "$RBD_PREFLIGHT_ROOT/mnt" && mkdir up work
         mount -t overlay -o "lowerdir=/etc,upperdir=$PWD/up,workdir=$PWD/work" etc /etc
-        mkdir -p /etc/pve /etc/ceph && rm -f /etc/ceph/ceph.conf && ln -s ../pve/ceph.conf /etc/ceph/
+        mkdir -p /etc/pve /etc/ceph && rm -f /etc/ceph/ceph.conf
+        [ ! -L "$RBD_PREFLIGHT_ROOT/etc/ceph/ceph.conf" ] || ln -s ../pve/ceph.conf /etc/ceph/
         mount --bind "$RBD_PREFLIGHT_ROOT/etc/pve" /etc/pve
         mount --bind "$RBD_PREFLIGHT_ROOT/root" /root
         cd /root && exec timeout 120 bash -c "$1""#;
@@ -767,9 +768,11 @@ fn who_has_an_image_open_is_shown_and_can_be_shut_out() {
 
 fn a_lock_that_was_set_by_hand_is_removed() {
     let (node, vmid, spec) = healthy();
-    node.lab.rbd(&["lock", "add", &spec, "the backup's"]);
-    cure(&node, vmid, Code::LockExternal);
-    node.assert_healthy(vmid);
+    for id in ["the backup's", "-nightly"] {
+        node.lab.rbd(&["lock", "add", "--", &spec, id]);
+        cure(&node, vmid, Code::LockExternal);
+        node.assert_healthy(vmid);
+    }
 }
 
 /// On 20.2.4, `rbd map` fails with error 2 if the monitors only have msgr1. A monitor only gets an

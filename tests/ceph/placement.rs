@@ -2,6 +2,7 @@
 //! where the images' objects are placed.
 
 mod half_broken;
+mod outages;
 
 use crate::advice::{paste, run_all};
 use crate::common::node::{DEFAULT, Node, Ran, alarms, codes, finding, new_vmid};

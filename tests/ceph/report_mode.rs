@@ -297,3 +297,14 @@ fn the_journal_lists_the_starts_that_matter() {
     let refused = format!("VM {} on pve1: would have refused the start; scsi0: ", missing.vmid);
     assert!(start.contains(&refused) && start.ends_with("[image-missing]"), "{listed}");
 }
+
+#[test]
+fn an_escape_sequence_in_a_name_is_visible_in_the_journal() {
+    let node = reporting(Node::new());
+    let guest = vm(&node, "ceph-librbd", Some("layering,exclusive-lock"));
+    // An object map that is enabled later is invalid, also in the snapshots.
+    node.lab.rbd(&["snap", "create", &format!("{}@monday\u{1b}[2J", guest.image)]);
+    node.lab.rbd(&["feature", "enable", &guest.image, "object-map"]);
+    let listed = listed_after(&node, "pre-start", &[guest.vmid]);
+    assert!(listed.contains("monday\\u{1b}[2J"), "{listed}");
+}

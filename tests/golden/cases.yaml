@@ -222,6 +222,22 @@ cases:
     survey: { history: [ &unanswered-map { <<: *failed, errno: 110, message: "error 110 (ETIMEDOUT, Connection timed out): rbd: sysfs write failed | rbd: map failed: (110) Connection timed out" }, *unanswered-map, *unanswered-map ] }
   - name: cluster-auth-failed
     survey: { clusters: { "0": { known: null, unknown: { what: connect to Ceph as client.admin, errno: 13, message: Permission denied } } } }
+  - name: cluster-auth-failed-for-a-vm-that-starts-without-that-key
+    finds: cluster-auth-failed
+    survey:
+      storages:
+        ceph-vm:
+          connection: { keyring: null, is_of_qemu: true }
+          keyring: null
+          unusable_key: &unusable-key
+            connection: { conf: /etc/pve/ceph.conf, user: admin, keyring: /etc/pve/priv/ceph/ceph-vm.keyring }
+            keyring: { content: { known: { key: aes } }, accepted: { known: true } }
+            failure: { what: connect to Ceph as client.admin, errno: 13, message: Permission denied }
+            by_blockdev: true
+  - name: cluster-auth-failed-for-a-vm-whose-machine-version-is-unknown
+    finds: cluster-auth-failed
+    survey:
+      storages: { ceph-vm: { connection: { keyring: null, is_of_qemu: true }, keyring: null, unusable_key: { <<: *unusable-key, by_blockdev: null } } }
   - name: cluster-auth-failed-since-cephx-is-off
     finds: cluster-auth-failed
     survey:
@@ -306,6 +322,9 @@ cases:
       disks: { scsi0: { lock_owner: *gone, reading: { found: { lock: *lock } } } }
 
   # --------------------------------------------------------------------------------------------------- what was not read
+  - name: image-unreadable-since-qemu-splits-its-name
+    finds: image-unreadable
+    survey: { disks: { scsi1: { volid: "ceph-vm:vm-516-disk-1@monday", image: vm-516-disk-1@monday, storage: ceph-vm, access: librbd, krbd_storage: false, read_only: true, split_by_qemu: true, reading: image_missing } } }
   - name: image-unreadable
     survey: { disks: { scsi1: { reading: { found: null, unknown: { what: open vms/vm-516-disk-1, errno: 5, message: Input/output error } } } } }
   - name: image-missing-its-header
@@ -757,6 +776,9 @@ cases:
     survey: { node: { running: { known: true }, qemu: { known: { status: running, unopened: [scsi0] } } } }
   - name: ha-error
     survey: { node: { ha_error: true } }
+  - name: ha-error-since-an-image-is-missing
+    finds: ha-error
+    survey: { node: { ha_error: true }, disks: { scsi1: { reading: image_missing } } }
   - name: ha-error-of-another-nodes-guest-whose-disk-is-open
     finds: ha-error
     survey:
@@ -1188,6 +1210,9 @@ cases:
       disks: { scsi0: { reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
   - name: guest-locked
     survey: { guest: { lock: snapshot }, disks: { scsi1: { reading: { found: { features: [layering] } } } } }
+  - name: guest-locked-by-an-import
+    finds: guest-locked
+    survey: { guest: { lock: import } }
   - name: guest-locked-for-a-backup
     finds: guest-locked
     survey: { guest: { lock: backup } }
@@ -1313,6 +1338,11 @@ cases:
         ceph-krbd: { way: *unresolved }
   - name: monhost-dropped
     survey: { storages: { ceph-krbd: { section: { monhost_dropped: { line: 12, text: "[v2:10.0.0.1:3300/0]" } } } } }
+  - name: monhost-dropped-so-an-image-is-missing
+    finds: monhost-dropped
+    survey:
+      storages: { ceph-krbd: { section: { monhost_dropped: { line: 12, text: "[v2:10.0.0.1:3300/0]" } } } }
+      disks: { scsi1: { reading: image_missing } }
   - name: monitor-port-wrong
     survey:
       clusters: { "0": *no-answer }
@@ -1521,6 +1551,35 @@ cases:
   - name: placement-groups-inactive-since-too-few-osds-are-left
     finds: placement-groups-inactive
     survey: { clusters: { "0": { known: { <<: *just-down, health: { known: { status: HEALTH_OK, checks: [] } }, osds: { known: { all: 2, removed: [osd.2, osd.3] } } } } } }
+  - name: placement-groups-inactive-although-all-osds-are-up
+    finds: placement-groups-inactive
+    survey:
+      clusters: { "0": { known: { <<: *unknown-group, inactive_pools: { known: [ { pool: vms, count: 8, cause: incomplete, groups: ["pg 2.1f is down, acting [0]"] } ] } } } }
+      disks: { scsi1: *no-answer-of-image }
+  - name: osds-silent-since-all-are-down-and-their-groups-inactive
+    finds: osds-silent
+    survey:
+      clusters:
+        "0":
+          known:
+            health: { known: { status: HEALTH_WARN, checks: [ [OSD_DOWN, 3 osds down], [PG_AVAILABILITY, "Reduced data availability: 32 pgs stale"] ] } }
+            inactive_pools: { known: [ { pool: vms, count: 32, cause: waiting, groups: ["pg 2.1f is stuck stale for 2m, current state stale+undersized+peered, last acting [2]"] } ] }
+            osds: &all-down { known: { all: 3, down: [osd.0 on pve1, osd.1 on pve2, osd.2 on pve3] } }
+      disks: { scsi1: *no-answer-of-image }
+  - name: osds-silent-since-the-clocks-differ
+    finds: osds-silent
+    survey:
+      clusters: { "0": { known: { osds: *all-down, clock_skew: { monitor: pve2, seconds: 10800 } } } }
+      disks: { scsi1: *no-answer-of-image }
+  - name: osds-silent-since-the-monitors-time-out
+    finds: osds-silent
+    survey:
+      clusters:
+        "0":
+          known:
+            blocklist: { known: null, unknown: { what: "ask the monitors for `osd blocklist ls`", errno: 110, message: Connection timed out } }
+            health: { known: null, unknown: { origin: late, what: "ask the monitors for `health`", message: there was no answer in time } }
+      disks: { scsi1: *no-answer-of-image }
   - name: osds-silent-since-they-restarted-under-noup-and-nodown
     finds: osds-silent
     survey:

@@ -7,6 +7,7 @@ mod conclusion;
 mod dependencies;
 mod disks;
 mod docs;
+mod first_line;
 mod fuzz_seeds;
 mod golden;
 mod guide;

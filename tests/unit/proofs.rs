@@ -15,6 +15,8 @@ use Proof::{Nowhere, Test};
 /// The reason given for advice that has no command, or only a read-only one.
 const ONLY_SHOWS: &str = "it changes nothing";
 
+const BY_SYSTEMD: &str = "the lab's Ceph does not run under systemd; see docs/testing.md";
+
 const STARTED_BY_THE_TOOL: Proof =
     Test("kernel/before_hook", "a_guest_that_was_already_stopped_is_named_and_started_by_the_tool");
 
@@ -131,7 +133,18 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("OsdsKeptUp", Test("ceph/placement", "a_dead_replica_that_nodown_keeps_up_is_named")),
     ("PausedWithNodown", Test("ceph/causes", "a_cluster_that_was_paused_is_named_at_once")),
     ("GroupsOfOsdsDown", OSDS_COME_BACK),
+    ("OsdsDown", OSDS_COME_BACK),
     ("GroupsLost", GROUP_COMES_BACK),
+    ("GroupsNotBackYet", GROUP_COMES_BACK),
+    ("RecoverGroups", GROUP_COMES_BACK),
+    ("ClocksApart", Nowhere(ONLY_SHOWS)),
+    ("StartOsds", Nowhere(BY_SYSTEMD)),
+    ("RestartOsd", Nowhere(BY_SYSTEMD)),
+    ("StartExternalOsds", Nowhere(ONLY_SHOWS)),
+    ("RestartExternalOsd", Nowhere(ONLY_SHOWS)),
+    ("ExternalMonitorNotListening", Nowhere(ONLY_SHOWS)),
+    ("KeyNotNeededByStart", Nowhere(ONLY_SHOWS)),
+    ("KeyPerhapsNeededByStart", Nowhere(ONLY_SHOWS)),
     ("GroupsPerhapsOnRemovedOsds", Nowhere(ONLY_SHOWS)),
     ("GroupsNotFound", Nowhere(ONLY_SHOWS)),
     ("GroupsLackOsds", Nowhere(ONLY_SHOWS)),
@@ -408,7 +421,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
         ),
     ),
     ("DiskPerhapsMoved", Nowhere("an administrator edits the guest's config")),
-    ("MonitorNotListening", Nowhere("systemd starts the monitor")),
+    ("MonitorNotListening", Nowhere(BY_SYSTEMD)),
     ("GroupsStayActivating", Nowhere(ONLY_SHOWS)),
     ("InUsePerhapsWritten", Nowhere(ONLY_SHOWS)),
     ("MonitorWithoutRoute", Nowhere(ONLY_SHOWS)),

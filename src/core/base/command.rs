@@ -50,6 +50,17 @@ impl Command {
         self
     }
 
+    /// Adds the last arguments, which are names from outside. If one of them begins with a dash,
+    /// `--` keeps the program from taking it for an option.
+    #[must_use]
+    pub fn names(self, names: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Self {
+        let names: Vec<OsString> = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
+        if names.iter().any(|name| name.as_encoded_bytes().starts_with(b"-")) {
+            return self.arg("--").args(names);
+        }
+        self.args(names)
+    }
+
     /// Sets an environment variable, overriding the inherited value. `LC_ALL=C` is always set.
     #[must_use]
     pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {

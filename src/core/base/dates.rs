@@ -83,6 +83,16 @@ pub fn from_ctime(text: &str) -> Option<i64> {
     Some(DateTime::strptime("%a %b %e %T %Y", text.trim()).ok()?.duration_since(EPOCH).as_secs())
 }
 
+/// Formats seconds in the unit that suits them: `40 s`, `3 min`, `5 h`, `12 days`.
+pub fn shown_duration(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@ pub mod command;
 pub mod dates;
 pub mod errno;
 pub mod exit;
+pub mod first_few;
 pub mod lookup;
 pub mod nearest;
 pub mod one_command;

@@ -38,8 +38,30 @@ pub fn plain(text: &str) -> String {
     lines.map(safe).collect::<Vec<_>>().join(" | ")
 }
 
+/// Returns text of any number of lines with its hidden characters escaped. Line ends and tabs stay,
+/// and so do the escape sequences in `kept`.
+pub fn visible(text: &str, kept: &[&str]) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for (at, c) in text.char_indices() {
+        let is_kept = matches!(c, '\n' | '\t') || kept.iter().any(|it| text[at..].starts_with(it));
+        if is_hidden(c) && !is_kept {
+            shown.extend(c.escape_unicode());
+        } else {
+            shown.push(c);
+        }
+    }
+    shown
+}
+
 #[cfg(test)]
 mod tests {
+
+    #[test]
+    fn only_line_ends_tabs_and_the_given_sequences_stay() {
+        let text = "\x1b[31ma\x1b[2J\r\n\tb\u{9b}";
+        assert_eq!(super::visible(text, &["\x1b[31m"]), "\x1b[31ma\\u{1b}[2J\\u{d}\n\tb\\u{9b}");
+        assert!(!super::visible(text, &[]).contains('\x1b'));
+    }
 
     #[test]
     fn escapes_do_not_reach_the_terminal() {

@@ -1,5 +1,6 @@
 //! Findings about this node's kernel clients that are on the OSD blocklist, one per client.
 
+use crate::base::first_few::{FEW, first_few, is_long};
 use crate::base::reading::{Reading, errno_text};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::krbd_client_sharing::{KernelClientUse, clients, takes};
@@ -46,9 +47,9 @@ fn concern(survey: &Survey, client: &KernelClientUse<'_>, all: &[KernelClientUse
 
 /// Lists a dead client's devices, and names each guest once:
 /// `/dev/rbd0 rbd/vm-100-disk-0, /dev/rbd1 rbd/vm-100-disk-1 (guest 100, not running)`.
-fn devices_by_guest(survey: &Survey, client: &KernelClientUse<'_>) -> String {
-    let mut groups: Vec<(GuestsOfDevice, Vec<String>)> = Vec::new();
-    for mapping in &client.mappings {
+fn devices_by_guest(survey: &Survey, mappings: &[&Mapping]) -> String {
+    let mut groups: Vec<(&GuestsOfDevice, Vec<String>)> = Vec::new();
+    for mapping in mappings {
         let device = format!("/dev/rbd{} {}", mapping.id, mapping.spec());
         let guests = guests_of(survey, mapping);
         match groups.iter_mut().find(|(others, _)| *others == guests) {
@@ -58,7 +59,7 @@ fn devices_by_guest(survey: &Survey, client: &KernelClientUse<'_>) -> String {
     }
     let mut parts = Vec::new();
     for (guests, devices) in groups {
-        parts.push(format!("{} ({})", devices.join(", "), describe_guests(&guests, devices.len())));
+        parts.push(format!("{} ({})", devices.join(", "), describe_guests(guests, devices.len())));
     }
     parts.join("; ")
 }
@@ -66,9 +67,9 @@ fn devices_by_guest(survey: &Survey, client: &KernelClientUse<'_>) -> String {
 /// The guests whose configs name a device's image, and whether each of them runs.
 type GuestsOfDevice = BTreeMap<u32, Reading<bool>>;
 
-fn guests_of(survey: &Survey, mapping: &Mapping) -> GuestsOfDevice {
-    let users = survey.node.mapping_users.get(&mapping.id);
-    users.map(|users| users.guests.clone()).unwrap_or_default()
+fn guests_of<'a>(survey: &'a Survey, mapping: &Mapping) -> &'a GuestsOfDevice {
+    static NO_GUESTS: GuestsOfDevice = BTreeMap::new();
+    survey.node.mapping_users.get(&mapping.id).map_or(&NO_GUESTS, |users| &users.guests)
 }
 
 fn describe_guests(guests: &GuestsOfDevice, devices: usize) -> String {
@@ -86,24 +87,23 @@ fn describe_guests(guests: &GuestsOfDevice, devices: usize) -> String {
 
 /// Says what keeps a dead client in use. The finding's detail lists the devices of running guests
 /// already, so this names only the guests.
-fn users_in_short(survey: &Survey, client: &KernelClientUse<'_>) -> String {
+fn users_in_short(survey: &Survey, kept: &[(&Mapping, String)]) -> String {
     let mut users = Vec::new();
-    for mapping in &client.mappings {
-        let Err(why) = allow_unmap(survey, mapping) else { continue };
+    for (mapping, why) in kept {
         let user = match running_guest(survey, mapping) {
             Some(vmid) => format!("guest {vmid} is running"),
-            None => why,
+            None => why.clone(),
         };
         if !users.contains(&user) {
             users.push(user);
         }
     }
-    users.join("; ")
+    first_few(&users, "; ")
 }
 
 fn running_guest(survey: &Survey, mapping: &Mapping) -> Option<u32> {
-    let mut guests = guests_of(survey, mapping).into_iter();
-    guests.find(|(_, running)| *running == Reading::Known(true)).map(|(vmid, _)| vmid)
+    let mut guests = guests_of(survey, mapping).iter();
+    guests.find(|(_, running)| **running == Reading::Known(true)).map(|(vmid, _)| *vmid)
 }
 
 /// Reports one dead client. It exists as long as any image is mapped through it, so either all are
@@ -116,13 +116,23 @@ fn of_client(
 ) -> Finding {
     let until = client.entry.map(|entry| entry.until.as_str()).unwrap_or_default();
     let told = client.told(all);
-    let through = devices_by_guest(survey, client);
+    let through = devices_by_guest(survey, &client.mappings);
     let detail = format!("{told}, on the blocklist until {until}; mapped through it: {through}");
-    let finding = Finding::new(Code::NodeClientBlocklisted, detail);
+    let mut finding = Finding::new(Code::NodeClientBlocklisted, detail);
+    let count = client.mappings.len();
+    if is_long(count) {
+        let first = devices_by_guest(survey, &client.mappings[..FEW]);
+        finding.long_lists.push((through, format!("{count} devices, among them {first}")));
+    }
     let unmaps: Vec<Action> = client.mappings.iter().map(|mapping| unmap(mapping)).collect();
     let commands = client.mappings.iter().map(|mapping| unmap_by_hand(survey, mapping));
-    let kept: Vec<String> =
-        client.mappings.iter().filter_map(|mapping| allow_unmap(survey, mapping).err()).collect();
+    // The devices that are in use, each with what uses it.
+    let mut kept = Vec::new();
+    for mapping in client.mappings.iter().copied() {
+        if let Err(why) = allow_unmap(survey, mapping) {
+            kept.push((mapping, why));
+        }
+    }
     let others = Advice::RestartOnDeadClient.text();
     match concern(survey, client, all) {
         Concern::Taken if kept.is_empty() => {
@@ -135,8 +145,7 @@ fn of_client(
             finding.told_as(Variant::UnmapDeadClient)
         }
         Concern::Taken => {
-            let why =
-                format!("the dead client is still in use: {}", users_in_short(survey, client));
+            let why = format!("the dead client is still in use: {}", users_in_short(survey, &kept));
             finding.unrepaired(why).told_as(Variant::DeadClientReplaced { others })
         }
         Concern::Perhaps(why) => {

@@ -5,6 +5,7 @@
 //! could lose a running guest's writes.
 
 use crate::base::reading::Reading;
+use crate::diagnose::disk_of;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::guest::may_run;
 use crate::facts::pve::config_types::Kind;
@@ -19,7 +20,7 @@ pub fn put_first(survey: &Survey, findings: &mut [Finding]) {
         if matches!(remedy.kind, RemedyKind::Automatic | RemedyKind::None) {
             continue;
         }
-        let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
+        let disk = disk_of(survey, finding);
         if let Some(condition) = missing(survey, disk, remedy.safe) {
             finding.remedy.text = format!("{condition}: {}", remedy.text);
             finding.remedy.commands.clear();

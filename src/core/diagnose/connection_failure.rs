@@ -4,6 +4,7 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, Origin, Reading, is_not_permitted};
+use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::facts::ceph::keyring::KeyType;
@@ -158,7 +159,7 @@ impl Attempt<'_> {
         let all = lost.iter().map(words).collect::<Vec<_>>().join(", ");
         let detail =
             format!("monitors: {text} ({by}); {all}; no monitor was contacted: {}", self.failure);
-        let getent = Command::new("getent").args(["ahosts", &first.name]);
+        let getent = Command::words("getent ahosts").names([&first.name]);
         let finding = self.found(Code::MonitorNameUnresolved, detail).commands([getent]);
         // A resolver that fails now may answer in a moment, and then PVE's own start succeeds.
         let for_good = lost.iter().any(|host| matches!(host.found, ResolvedHost::Unknown(_)));
@@ -234,7 +235,7 @@ impl Attempt<'_> {
             if let Some(network) = network {
                 return Some(finding.told_as(Variant::NoAddressInNetwork { network }));
             }
-            let Some(advice) = what_to_check(self.probes().iter()) else {
+            let Some(advice) = what_to_check(self.probes().iter(), self.daemons()) else {
                 return Some(finding.fixed_by(RemedyKind::Wait));
             };
             let alone = self.reachability.is_some_and(|reachability| reachability.hosts.len() == 1);
@@ -248,6 +249,10 @@ impl Attempt<'_> {
             [] => Variant::MonitorsWithoutQuorum,
             closed => Variant::Msgr2Rejected { addresses: addresses(closed) },
         }))
+    }
+
+    fn daemons(&self) -> DaemonManagement {
+        DaemonManagement::of(self.section)
     }
 
     fn probes(&self) -> &[MonProbe] {
@@ -282,7 +287,7 @@ impl Attempt<'_> {
         if !dropped.is_empty() {
             return Some(finding.told_as(Variant::Msgr2Dropped { addresses: addresses(&dropped) }));
         }
-        if let Some(finding) = without_majority(probes, &finding.detail) {
+        if let Some(finding) = without_majority(probes, &finding.detail, self.daemons()) {
             return Some(finding);
         }
         if !probes.iter().any(|probe| probe.is_right() && probe.seen_as.is_some()) {
@@ -311,8 +316,8 @@ impl Attempt<'_> {
         }
         let detail = format!("the monitors reject client.{user} with its key: {}", self.failure);
         // Monitors without a majority let no client in, so this answer is not from their cluster.
-        if let Some(few) = without_majority(self.probes(), &detail) {
-            let advice = what_to_check(self.probes().iter()).unwrap_or_default();
+        if let Some(few) = without_majority(self.probes(), &detail, self.daemons()) {
+            let advice = what_to_check(self.probes().iter(), self.daemons()).unwrap_or_default();
             let detail = format!("storage {}: {}", self.storages, few.detail);
             return Some(Finding::of(Variant::RejectedByMinority { advice }, detail));
         }
@@ -351,7 +356,11 @@ pub(super) fn packets_lost(reachability: &MonReachability, detail: &str) -> Opti
 
 /// Reports that the responding monitors are too few for a quorum. Each is counted by one address
 /// only, because a monitor without msgr2 listens on a single port.
-fn without_majority(probes: &[MonProbe], detail: &str) -> Option<Finding> {
+fn without_majority(
+    probes: &[MonProbe],
+    detail: &str,
+    daemons: DaemonManagement,
+) -> Option<Finding> {
     let spoken = probes.iter().find(|probe| probe.is_right())?.asked;
     let all: Vec<&MonProbe> = probes.iter().filter(|probe| probe.asked == spoken).collect();
     let is_missing =
@@ -359,7 +368,8 @@ fn without_majority(probes: &[MonProbe], detail: &str) -> Option<Finding> {
     let missing: Vec<&MonProbe> = all.iter().filter(is_missing).copied().collect();
     let answering = all.len() - missing.len();
     let all = all.len();
-    let advice = what_to_check(missing.iter().copied()).filter(|_| 2 * answering <= all)?;
+    let advice =
+        what_to_check(missing.iter().copied(), daemons).filter(|_| 2 * answering <= all)?;
     let missing = addresses(&missing);
     let detail = format!("{answering} of {all} monitors answer, but {missing} do not; {detail}");
     Some(Finding::of(Variant::MonitorsMissing { advice }, detail))
@@ -383,7 +393,10 @@ fn addresses(probes: &[&MonProbe]) -> String {
 }
 
 /// What to check about addresses that do not answer, by the error of each.
-fn what_to_check<'a>(probes: impl Iterator<Item = &'a MonProbe>) -> Option<String> {
+fn what_to_check<'a>(
+    probes: impl Iterator<Item = &'a MonProbe>,
+    daemons: DaemonManagement,
+) -> Option<String> {
     const NO_ROUTE: [Errno; 3] = [libc::EHOSTUNREACH, libc::ENETUNREACH, libc::EHOSTDOWN];
     let [mut refused, mut unrouted, mut dropped, mut hanging] = [const { Vec::new() }; 4];
     for probe in probes {
@@ -397,7 +410,7 @@ fn what_to_check<'a>(probes: impl Iterator<Item = &'a MonProbe>) -> Option<Strin
     }
     let of = |probes: Vec<&MonProbe>| (!probes.is_empty()).then(|| addresses(&probes));
     let advice = [
-        of(refused).map(|addresses| Advice::MonitorNotListening { addresses }),
+        of(refused).map(|addresses| daemons.start_monitors(addresses)),
         of(unrouted).map(|addresses| Advice::MonitorWithoutRoute { addresses }),
         of(dropped).map(|addresses| Advice::MonitorOutOfReach { addresses }),
         of(hanging).map(|addresses| Advice::MonitorHangs { addresses }),

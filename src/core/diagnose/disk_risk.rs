@@ -22,7 +22,8 @@ impl DiskRisk {
         if may_read_zeros(finding) {
             return Some(Self::ReadsZeros);
         }
-        if finding.severity != Severity::Warning {
+        // The cause of a consequence stops the start, and says more.
+        if finding.severity != Severity::Warning || finding.caused_by.is_some() {
             return None;
         }
         match finding.code {

@@ -1,5 +1,6 @@
 //! Fits advice to what a disk is for. The tables' texts are written for a VM's data disk. Pure.
 
+use crate::diagnose::disk_of;
 use crate::diagnose::finding::Finding;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Role;
@@ -16,7 +17,7 @@ pub fn is_kubernetes_volume(image: &str) -> bool {
 }
 
 pub(super) fn fit_advice(survey: &Survey, finding: &mut Finding) {
-    let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
+    let disk = disk_of(survey, finding);
     let Some(disk) = disk.map(|disk| &disk.disk) else { return };
     if matches!(disk.role, Role::Tpm | Role::Rootfs | Role::Mountpoint) {
         // The kernel opens these whatever the storage says.

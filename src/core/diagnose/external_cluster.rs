@@ -2,10 +2,12 @@
 //!
 //! Advice is written for the node's own Ceph, which a plain `ceph` reaches. For a storage with a
 //! `monhost`, the same command would show or change the wrong cluster, so it gets options here.
+//! So does a command for the node's own cluster, if the node has no /etc/ceph/ceph.conf for it.
 //! Complete `rbd` commands are built with their storage's options in the first place.
 
 use crate::base::command::Command;
 use crate::base::quote::quoted;
+use crate::diagnose::disk_of;
 use crate::diagnose::finding::{Finding, Remedy};
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::pve::connection::Connection;
@@ -31,8 +33,10 @@ const RBD_WITHOUT_NEED: [&str; 3] = ["device ", "unmap", "-"];
 /// How the commands in advice reach a storage's cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterRoute<'a> {
-    /// The connection, unless a plain `ceph` on this node reaches the cluster.
+    /// The connection, if the cluster is an external one.
     external: Option<&'a Connection>,
+    /// The ceph.conf of the node's own cluster, if a plain `ceph` does not find it.
+    own_conf: Option<&'a str>,
     /// Whether the connection works.
     is_reached: bool,
     /// Whether its user may run every command.
@@ -44,7 +48,9 @@ impl<'a> ClusterRoute<'a> {
     pub fn of(connection: Option<&'a Connection>, is_reached: bool) -> Self {
         let external = connection.filter(|it| it.mon_host.is_some());
         let is_administrator = external.is_some_and(|it| it.user == ADMIN || it.keyring.is_none());
-        Self { external, is_reached, is_administrator }
+        let own_conf =
+            connection.filter(|it| it.needs_conf_option).and_then(|it| it.conf.as_deref());
+        Self { external, own_conf, is_reached, is_administrator }
     }
 
     /// Uses the connection whose user is known to have all rights, or else the storage's own.
@@ -58,6 +64,10 @@ impl<'a> ClusterRoute<'a> {
     /// cluster's nodes, and is denied here.
     fn options(&self, subcommand: &str) -> (Vec<String>, Option<Advice>) {
         let is_one_of = |all: &[&str]| all.iter().any(|it| subcommand.starts_with(it));
+        // `daemon` is run on a monitor's node.
+        if let Some(conf) = self.own_conf.filter(|_| !is_one_of(&["daemon "])) {
+            return (vec!["-c".to_owned(), conf.to_owned()], None);
+        }
         // A CephFS need not be in the cluster of the guest's disks.
         let Some(connection) = self.external.filter(|_| !is_one_of(&["fs "])) else {
             return (Vec::new(), None);
@@ -96,24 +106,37 @@ impl<'a> ClusterRoute<'a> {
     /// Adds the options to the `ceph` commands of the lines, and to those that the text names
     /// between backticks. Returns what else is needed to run them, as sentences to append.
     pub fn direct(&self, text: &mut String, lines: &mut [ShellLine]) -> String {
-        let Some(connection) = self.external else { return String::new() };
+        if self.external.is_none() && self.own_conf.is_none() {
+            return String::new();
+        }
         let mut needs: Vec<_> = lines.iter_mut().flat_map(|line| self.direct_line(line)).collect();
         let mut parts: Vec<String> = text.split('`').map(str::to_owned).collect();
         for part in parts.iter_mut().skip(1).step_by(2) {
-            let Some(subcommand) = part.strip_prefix("ceph ") else { continue };
-            let (options, need) = self.options(subcommand);
-            *part = format!("{} {subcommand}", Command::new("ceph").args(options).display());
-            needs.extend(need);
+            if let Some(subcommand) = part.strip_prefix("ceph ") {
+                let (options, need) = self.options(subcommand);
+                *part = format!("{} {subcommand}", Command::new("ceph").args(options).display());
+                needs.extend(need);
+            } else if let (Some(subcommand), Some(conf)) =
+                (part.strip_prefix("rbd "), self.own_conf)
+            {
+                if lacks_options(subcommand) {
+                    *part = format!("rbd -c {} {subcommand}", quoted(conf));
+                }
+            }
         }
         *text = parts.join("`");
+        let Some(connection) = self.external else { return String::new() };
         let for_ceph = needs.into_iter().max_by_key(|it| *it == Advice::RunInExternalCluster);
-        // Texts name `rbd` commands that the reader completes, such as `rbd info`.
-        let lacks_options = |rest: &str| !RBD_WITHOUT_NEED.iter().any(|it| rest.starts_with(it));
         let options = connection.options().iter().map(quoted).collect::<Vec<_>>().join(" ");
         let for_rbd = named(text, "rbd ").any(lacks_options);
         let for_rbd = for_rbd.then_some(Advice::ReachExternalCluster { options });
         for_ceph.iter().chain(&for_rbd).map(|advice| format!(". {}", advice.text())).collect()
     }
+}
+
+/// Whether a subcommand of `rbd` in a text is one that the reader completes, such as `rbd info`.
+fn lacks_options(subcommand: &str) -> bool {
+    !RBD_WITHOUT_NEED.iter().any(|it| subcommand.starts_with(it))
 }
 
 /// Returns the subcommands of a program that a text names between backticks.
@@ -123,8 +146,8 @@ fn named<'a>(text: &'a str, program: &'a str) -> impl Iterator<Item = &'a str> {
 
 /// Directs a finding's advice to the cluster of its disk, its storages, or else its guest.
 pub(super) fn direct_advice(survey: &Survey, finding: &mut Finding) {
-    let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
-    let meant = disk.map(|disk| &disk.disk.storage).or(finding.storages.first());
+    let meant =
+        disk_of(survey, finding).map(|disk| &disk.disk.storage).or(finding.storages.first());
     let is_meant = |storage: &&StorageFacts| meant.is_none_or(|id| *id == storage.section.id);
     let mut storages = survey.storages.values().filter(is_meant);
     let Some(storage) = storages.next() else { return };

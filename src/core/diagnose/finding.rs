@@ -2,6 +2,7 @@
 
 pub use crate::rbd::findings::RemedyKind;
 
+use crate::base::first_few::{first_few, is_long};
 use crate::base::one_command::serialize_commands;
 use crate::rbd::action::Action;
 use crate::rbd::findings::{Advice, Code, SafeWhen, Severity, ShellLine, Trait, Variant};
@@ -57,6 +58,12 @@ pub struct Finding {
     pub summary: String,
     /// The evidence, shown as `seen:` in the report.
     pub detail: String,
+    /// The long lists in `detail`, each with its short form ([`Self::short_detail`]).
+    #[serde(skip)]
+    pub long_lists: Vec<(String, String)>,
+    /// The code of another finding of the same report, if this one is only its consequence.
+    #[serde(skip)]
+    pub caused_by: Option<Code>,
     /// How to fix it.
     pub remedy: Remedy,
     /// The settings or `start --ignore` say that this shall not stop the guest.
@@ -103,6 +110,8 @@ impl Finding {
             storages: Vec::new(),
             summary: code.summary().to_owned(),
             detail: detail.into(),
+            long_lists: Vec::new(),
+            caused_by: None,
             remedy: Remedy {
                 kind,
                 text: code.remedy().to_owned(),
@@ -142,6 +151,24 @@ impl Finding {
         self.remedy.row = row.name;
         self.remedy.safe = row.safe;
         self
+    }
+
+    /// Notes that the detail has these items, joined with `separator`, and that they may be many.
+    pub fn listing(mut self, items: &[String], separator: &str) -> Self {
+        if is_long(items.len()) {
+            self.long_lists.push((items.join(separator), first_few(items, separator)));
+        }
+        self
+    }
+
+    /// Returns the detail with only the first few items of each long list. JSON and `--verbose`
+    /// have all of them.
+    pub fn short_detail(&self) -> String {
+        let mut detail = self.detail.clone();
+        for (list, short) in &self.long_lists {
+            detail = detail.replace(list, short);
+        }
+        detail
     }
 
     /// Overrides the default severity. The code's row must list the new one.

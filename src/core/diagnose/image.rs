@@ -5,8 +5,10 @@ use crate::base::bytes::shown_size;
 use crate::base::command::Command;
 use crate::base::dates;
 use crate::base::reading::{Failure, Reading};
+use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::second_writer::why_not_written;
+use crate::diagnose::silent_osds::SilentImage;
 use crate::diagnose::watchers::{ImageClients, WatcherKind};
 use crate::diagnose::{
     advice, caps, connection_failure, inactive_groups, lock_takeover, plugin, pool_availability,
@@ -300,16 +302,16 @@ impl<'a> ImageCase<'a> {
     }
 
     /// A command line for an administrator on this node.
-    pub fn rbd(&self, arguments: &[&str]) -> Command {
-        self.target_by_hand().rbd(arguments)
+    pub fn rbd(&self, subcommand: &str, names: &[&str]) -> Command {
+        self.target_by_hand().rbd(subcommand, names)
     }
 
     /// The same as [`Self::rbd`] for a subcommand that takes the pool as an argument.
-    pub fn rbd_of_pool(&self, arguments: &[&str]) -> String {
+    pub fn rbd_of_pool(&self, subcommand: &str, names: &[&str]) -> String {
         let is_pool = |pair: &&[String]| ["-p", "--namespace"].contains(&pair[0].as_str());
         let all = self.target_by_hand().rbd_arguments;
         let kept = all.chunks(2).filter(|pair| !is_pool(pair));
-        Command::new("rbd").args(kept.flatten()).args(arguments).display()
+        Command::new("rbd").args(kept.flatten()).args(subcommand.split(' ')).names(names).display()
     }
 }
 
@@ -345,6 +347,10 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
     let spec = disk.spec().map(|spec| spec.to_string()).unwrap_or_default();
     let finding = match &disk.reading {
         None | Some(ImageReading::Found(_)) => return Vec::new(),
+        Some(ImageReading::ImageMissing | ImageReading::PoolMissing) if disk.disk.split_by_qemu => {
+            let detail = format!("QEMU finds a namespace or a snapshot in the name {spec}");
+            Finding::of(Variant::NameSplitByQemu, detail)
+        }
         Some(ImageReading::PoolErasureCoded) => {
             let pool = &disk.disk.pool;
             Finding::new(Code::PoolErasureCoded, format!("pool {pool} is erasure coded"))
@@ -425,7 +431,9 @@ fn unanswered(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Fi
     Some(match caps::refused(survey, disk, failure) {
         Some(refused) => refused,
         None if failure.is_no_answer() => {
-            lost().or_else(|| silent_osds::why_silent(cluster, &spec, failure))?
+            let daemons = DaemonManagement::of(&survey.storage_of(disk)?.section);
+            lost()
+                .or_else(|| SilentImage { facts: cluster, daemons, image: &spec, failure }.why())?
         }
         None if pool_availability::is_timeout(failure)
             && inactive_groups::is_stopped_by_groups(survey, disk) =>
@@ -451,7 +459,7 @@ fn without_overwrites(survey: &Survey, disk: &DiskFacts, pool: &str) -> Finding 
     if survey.storage_of(disk).is_none_or(|storage| storage.section.monhost.is_some()) {
         return finding;
     }
-    let set = Command::words("ceph osd pool set").args([pool, "allow_ec_overwrites", "true"]);
+    let set = Command::words("ceph osd pool set").names([pool, "allow_ec_overwrites", "true"]);
     finding.steps(survey.guest.vmid, [set])
 }
 
@@ -504,13 +512,13 @@ fn missing(survey: &Survey, disk: &DiskFacts, spec: &str) -> Finding {
     if !candidate.unused {
         return finding.told_as(Variant::RenamedImageInUse);
     }
-    let rename = command("rbd", storage, &["rename", &candidate.image, name]);
+    let rename = command("rbd", storage, "rename", &[&candidate.image, name]);
     finding.told_as(Variant::ImageRenamed).steps(survey.guest.vmid, [rename])
 }
 
 /// A command line for an administrator on this node, for a storage.
-pub fn command(program: &str, storage: &StorageFacts, arguments: &[&str]) -> Command {
-    Command::new(program).args(storage.arguments_by_hand()).args(arguments)
+pub fn command(program: &str, storage: &StorageFacts, subcommand: &str, names: &[&str]) -> Command {
+    Command::new(program).args(storage.arguments_by_hand()).args(subcommand.split(' ')).names(names)
 }
 
 /// Whether `other` is `name` with a prefix or suffix, or with `vm-` and `base-` swapped.
@@ -548,7 +556,7 @@ fn name_lost(survey: &Survey, disk: &DiskFacts, spec: &str, id: &str) -> Finding
     let format = format!(r"\{:03o}\000\000\000%s", id.len());
     let print = Command::new("printf").args([format.as_str(), id]).display();
     let object = format!("rbd_id.{name}");
-    let put = command("rados", storage, &["put", &object, "-"]).display();
+    let put = command("rados", storage, "put", &[&object]).arg("-").display();
     finding.steps(survey.guest.vmid, [format!("{print} | {put}")])
 }
 
@@ -572,7 +580,7 @@ fn in_trash(survey: &Survey, disk: &DiskFacts, spec: &str, trashed: &[Trashed]) 
         return finding.told_as(Variant::RemovalBegun);
     }
     let Some(storage) = survey.storage_of(disk) else { return finding };
-    let restore = |trashed: &Trashed| command("rbd", storage, &["trash", "restore", &trashed.id]);
+    let restore = |trashed: &Trashed| command("rbd", storage, "trash restore", &[&trashed.id]);
     let commands: Vec<_> = trashed.iter().filter(|it| it.can_be_restored()).map(restore).collect();
     let finding =
         if commands.len() > 1 { finding.told_as(Variant::SeveralInTrash) } else { finding };
@@ -623,7 +631,7 @@ fn snapshots(image: &ImageCase) -> Option<Finding> {
         n => format!(", {n} of them in the trash, which only `--all` shows"),
     };
     let detail = format!("{} snapshots{trashed}; the kernel supports {SNAPSHOTS}", all.len());
-    let list = image.rbd(&["snap", "ls", "--all", &image.spec.image]);
+    let list = image.rbd("snap ls --all", &[&image.spec.image]);
     let finding = match all.len() > SNAPSHOTS {
         true => Finding::new(Code::SnapshotsTooMany, detail),
         false => Finding::of(Variant::SnapshotsNearlyTooMany, detail),
@@ -653,8 +661,8 @@ fn unwritten(image: &ImageCase) -> Option<Finding> {
     let WriteCache { host, path } = cache;
     let detail = format!("on {host}, in {path}");
     // That host's defaults are unknown, so these have all of Proxmox VE's arguments.
-    let status = image.target.rbd(&["status", &image.spec.image]).display();
-    let flush = image.target.rbd(&["persistent-cache", "flush", &image.spec.image]).display();
+    let status = image.target.rbd("status", &[&image.spec.image]).display();
+    let flush = image.target.rbd("persistent-cache flush", &[&image.spec.image]).display();
     let flush = while_closed(&image.target, &[flush]);
     let host = host.clone();
     let variant = if image.by_kernel() {
@@ -681,7 +689,7 @@ fn mirroring(image: &ImageCase) -> Option<Finding> {
         if !image.start_may_write() && !image.by_kernel() {
             return Some(Finding::new(Code::ImageMirrored, detail));
         }
-        let command = image.rbd(&["mirror", "image", "promote", &image.spec.image]);
+        let command = image.rbd("mirror image promote", &[&image.spec.image]);
         return Some(Finding::new(Code::ImageNonPrimary, detail).commands([command]));
     }
     let mirroring = mirroring?;
@@ -717,7 +725,7 @@ fn migration(image: &ImageCase) -> Option<Finding> {
     // A second `execute` would fail.
     let is_executed = state.is_some_and(|state| state == "executed");
     let steps = ["execute", "commit"].into_iter().skip(usize::from(is_executed));
-    let commands = steps.map(|step| image.rbd(&["migration", step, &image.spec.image]));
+    let commands = steps.map(|step| image.rbd(&format!("migration {step}"), &[&image.spec.image]));
     let finding =
         Finding::new(Code::ImageMigrating, detail).steps(image.survey.guest.vmid, commands);
     Some(if image.by_kernel() { finding } else { finding.severity(Severity::Warning) })

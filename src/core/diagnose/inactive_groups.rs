@@ -5,16 +5,18 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading};
+use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::osd_flags::{with_nodown, with_noup};
 use crate::diagnose::pool_availability::{is_timeout, pools};
+use crate::diagnose::silent_osds::SilentImage;
 use crate::diagnose::{activating, silent_osds};
 use crate::facts::ceph::cluster::{
     ClusterFacts, GROUPS_IN_HEALTH_DETAIL, InactiveCause, InactivePool, Osds, is_peering,
 };
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
-use crate::rbd::findings::{Code, RemedyKind, Variant};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Variant};
 use std::collections::BTreeSet;
 
 /// Reports the inactive placement groups in the pools that the disks on these storages read from.
@@ -57,24 +59,46 @@ pub(super) fn finding(
     let osds = facts.known_osds();
     if let Some(osds) = osds {
         finding.detail += &describe_missing_osds(osds, cause);
+        finding = finding.listing(&osds.down, ", ").listing(&osds.removed, ", ");
+    }
+    let daemons = DaemonManagement::of(&survey.storages.get(storages.first()?)?.section);
+    // The advice to keep the disks of removed OSDs must stay first.
+    let may_be_on_removed = osds.is_some_and(|osds| osds.may_miss_removed_ones(cause));
+    if !may_be_on_removed && disks().any(|disk| names_osds(facts, daemons, disk)) {
+        finding.caused_by = Some(Code::OsdsSilent);
     }
     if found.iter().flat_map(|pool| &pool.groups).all(|group| is_peering(group)) {
         let finding = with_nodown(finding.told_as(Variant::GroupsStayPeering), facts);
         return Some(with_noup(finding, facts));
     }
-    Some(advise(finding, facts, cause))
+    Some(advise(finding, facts, cause, daemons))
+}
+
+/// Whether the finding about the disk's image names OSDs that are down or do not answer.
+fn names_osds(facts: &ClusterFacts, daemons: DaemonManagement, disk: &DiskFacts) -> bool {
+    let (Some(image), Some(failure)) = (&disk.spec(), disk.failure()) else { return false };
+    is_silent(disk) && SilentImage { facts, daemons, image, failure }.by_named_osds().is_some()
 }
 
 /// Says what has to come back for groups that are inactive for this cause.
-fn advise(finding: Finding, facts: &ClusterFacts, cause: InactiveCause) -> Finding {
+fn advise(
+    finding: Finding,
+    facts: &ClusterFacts,
+    cause: InactiveCause,
+    daemons: DaemonManagement,
+) -> Finding {
     let Some(osds) = facts.known_osds() else {
         return match cause {
             InactiveCause::Unreported => finding.told_as(Variant::GroupsNotFound),
             _ => with_noup(finding, facts),
         };
     };
-    if osds.have_lost_groups(cause) {
-        return finding.told_as(Variant::GroupsLost);
+    if osds.may_have_lost_groups(cause) {
+        let recovery = Advice::RecoverGroups.text();
+        if osds.removed.is_empty() {
+            return finding.told_as(Variant::GroupsNotBackYet { recovery });
+        }
+        return finding.told_as(Variant::GroupsLost { recovery });
     }
     if osds.down.is_empty() {
         let variant = match cause {
@@ -83,7 +107,8 @@ fn advise(finding: Finding, facts: &ClusterFacts, cause: InactiveCause) -> Findi
         };
         return with_noup(finding.told_as(variant), facts);
     }
-    let finding = with_noup(finding.told_as(Variant::GroupsOfOsdsDown), facts);
+    let start = daemons.start_osds();
+    let finding = with_noup(finding.told_as(Variant::GroupsOfOsdsDown { start }), facts);
     if osds.may_miss_removed_ones(cause) {
         let advice = finding.remedy.text.clone();
         return finding.told_as(Variant::GroupsPerhapsOnRemovedOsds { advice });

@@ -56,7 +56,7 @@ fn in_use(image: &ImageCase) -> Option<Finding> {
     let watchers: Vec<&Watcher> = others.iter().map(|user| user.watcher).collect();
     let detail =
         watchers.iter().map(|watcher| client(image, watcher)).collect::<Vec<_>>().join("; ");
-    let command = image.rbd(&["status", &image.spec.image]);
+    let command = image.rbd("status", &[&image.spec.image]);
     if others.iter().any(|user| user.who == WatcherKind::Other) {
         let advice = advice_to_stop_clients(image, &watchers);
         return Some(Finding::of(by_lock(image, &watchers, advice), detail).commands([command]));
@@ -108,7 +108,7 @@ fn open_beside_running_guest(image: &ImageCase) -> Option<Finding> {
         // A disk that another guest has too is reported as `image-shared`.
         if guests.is_empty() && user.who == WatcherKind::Other && excuse(image, user).is_none() {
             let variant = Variant::InUseBesideRunningGuest { node: name.clone() };
-            let status = image.rbd(&["status", &image.spec.image]);
+            let status = image.rbd("status", &[&image.spec.image]);
             return Some(Finding::of(variant, client(image, user.watcher)).commands([status]));
         }
     }
@@ -265,7 +265,7 @@ fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
 }
 
 fn in_use_unknown(image: &ImageCase, failure: &Failure, detail: String) -> Finding {
-    let command = image.rbd(&["status", &image.spec.image]);
+    let command = image.rbd("status", &[&image.spec.image]);
     let advice = advice::unread(image.survey.guest.vmid, &[failure]);
     Finding::of(Variant::UnreadUsers { advice }, detail).commands([command])
 }
@@ -282,8 +282,8 @@ fn client(image: &ImageCase, watcher: &Watcher) -> String {
 /// disks.
 fn external(image: &ImageCase, locker: &Locker) -> Finding {
     let detail = format!("{} at {}, id \"{}\"", locker.client, locker.address, locker.cookie);
-    let command = image.rbd(&["lock", "ls", &image.spec.image]);
-    let remove = image.rbd(&["lock", "rm", &image.spec.image, &locker.cookie, &locker.client]);
+    let command = image.rbd("lock ls", &[&image.spec.image]);
+    let remove = image.rbd("lock rm", &[&image.spec.image, &locker.cookie, &locker.client]);
     let finding = Finding::of(Variant::LockSetByHand { remove: remove.display() }, detail)
         .commands([command]);
     if needs_lock(image.survey, image.disk) { finding } else { finding.severity(Severity::Warning) }
@@ -314,11 +314,12 @@ fn stale(image: &ImageCase) -> Option<Finding> {
     } else {
         lock_owner_liveness(image.survey, image.disk)
     };
-    let lock_ls = || [image.rbd(&["lock", "ls", &image.spec.image])];
+    let lock_ls = || [image.rbd("lock ls", &[&image.spec.image])];
     let needs_lock = needs_lock(image.survey, image.disk);
     if let Some(LockOwnerLiveness::Alive(open)) = &life {
         let finding =
-            Finding::new(Code::LockOwnerAlive, format!("{detail}, but {}", open.join(", ")));
+            Finding::new(Code::LockOwnerAlive, format!("{detail}, but {}", open.join(", ")))
+                .listing(open, ", ");
         // A backup, and QEMU with `snapshot=1`, ask what is allocated. For that, librbd takes the
         // lock and fences its owner.
         let asks = image.survey.guest.locked() == Some("backup") || image.disk.disk.overlay;

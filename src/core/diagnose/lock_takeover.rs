@@ -5,6 +5,7 @@
 //! applies to `rbd map`, a feature change, QEMU and librbd's own lock break (`BreakRequest` in
 //! Ceph's `src/librbd/managed_lock`, `rbd_try_lock` in the kernel).
 
+use crate::base::first_few::first_few;
 use crate::diagnose::objection::Objection;
 use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness, owner_without_watch};
 use crate::facts::survey::{DiskFacts, Survey};
@@ -26,7 +27,9 @@ pub fn allow(survey: &Survey, disk: &DiskFacts) -> Result<(), String> {
     let Some(liveness) = lock_owner_liveness(survey, disk) else { return Ok(()) };
     let who = format!("the owner of its lock, {} at {},", owner.client, owner.address);
     match liveness {
-        LockOwnerLiveness::Alive(open) => Err(format!("{who} is alive: {}", open.join(", "))),
+        LockOwnerLiveness::Alive(open) => {
+            Err(format!("{who} is alive: {}", first_few(&open, ", ")))
+        }
         LockOwnerLiveness::Unknown(why) => Err(format!("{who} may be alive: {why}")),
         LockOwnerLiveness::Fenced | LockOwnerLiveness::Dead | LockOwnerLiveness::NotYet(_) => {
             Ok(())

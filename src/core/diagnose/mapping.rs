@@ -276,7 +276,7 @@ fn with_release_commands(vmid: u32, mut finding: Finding, holders: &[Holder]) ->
             // Not `vgchange`: a volume group of the node itself may have the same name.
             DeviceMaker::Lvm => ("dmsetup", "remove"),
         };
-        Command::new(program).args([action, name])
+        Command::new(program).arg(action).names([name])
     };
     if built.is_empty() { finding } else { finding.steps(vmid, built.into_iter().map(release)) }
 }

@@ -32,9 +32,11 @@ mod advice;
 pub mod after_attach;
 mod blocklisted_clients;
 pub mod caps;
+pub mod causes;
 mod cluster;
 mod condition;
 pub mod connection_failure;
+mod daemons;
 pub mod device;
 pub mod disk_risk;
 mod disk_role;
@@ -95,7 +97,8 @@ use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use std::borrow::Cow;
 
-/// Returns the findings for a survey, most severe first, then in the order of the guest's disks.
+/// Returns the findings for a survey, most severe first, then causes before their consequences, and
+/// then in the order of the guest's disks.
 pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let mut findings = start_requirements::findings(survey);
     findings.extend(modes::findings(survey, policy));
@@ -125,6 +128,8 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     withhold_needless_maps(&mut findings);
     maps_without_hook::offer_maps(survey, policy, &mut findings);
 
+    causes::mark_consequences(survey, &mut findings);
+
     // Fit the advice to the guest's situation.
     for finding in &mut findings {
         disk_role::fit_advice(survey, finding);
@@ -137,7 +142,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         external_cluster::direct_advice(survey, finding);
     }
 
-    findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    causes::sort(&mut findings);
     findings
 }
 
@@ -216,7 +221,8 @@ fn withhold_needless_maps(findings: &mut [Finding]) {
     }
 }
 
-fn disk_of<'a>(survey: &'a Survey, finding: &Finding) -> Option<&'a DiskFacts> {
+/// Returns the disk that a finding is about, if the survey has it.
+pub(crate) fn disk_of<'a>(survey: &'a Survey, finding: &Finding) -> Option<&'a DiskFacts> {
     let key = finding.disk.as_ref()?;
     survey.disks.iter().find(|disk| disk.disk.key == *key)
 }

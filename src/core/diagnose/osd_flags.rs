@@ -2,6 +2,7 @@
 //! set for maintenance, and easily left behind.
 
 use crate::base::command::Command;
+use crate::base::first_few::first_few;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::rbd::findings::Advice;
@@ -22,8 +23,8 @@ pub(super) fn with_noup(mut finding: Finding, facts: &ClusterFacts) -> Finding {
     } else if groups.is_empty() {
         return finding;
     } else {
-        let unset = Command::words("ceph osd unset-group noup").args(groups);
-        (format!(" on {}", groups.join(", ")), unset)
+        let unset = Command::words("ceph osd unset-group noup").names(groups);
+        (format!(" on {}", first_few(groups, ", ")), unset)
     };
     finding.detail += &format!("; the flag noup is set{scope}");
     if has_nodown {

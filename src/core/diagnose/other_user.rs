@@ -1,6 +1,7 @@
 //! Fits the advice for a disk that is in use to its other user. Another guest may be its rightful
 //! owner, as after a hot-plug, so the line in this guest's config may be the mistake. Pure.
 
+use crate::diagnose::disk_of;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::second_writer::why_not_written;
 use crate::facts::survey::{DiskFacts, Survey};
@@ -8,7 +9,7 @@ use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::findings::{Advice, Code, Variant};
 
 pub(super) fn fit_advice(survey: &Survey, finding: &mut Finding) {
-    let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
+    let disk = disk_of(survey, finding);
     let Some(disk) = disk else { return };
     let owner = match finding.code {
         Code::InUseElsewhere => by_watches(survey, disk),

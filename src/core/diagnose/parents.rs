@@ -60,6 +60,6 @@ fn too_many_snapshots(image: &ImageCase, parent: &Parent) -> Option<Finding> {
 }
 
 fn flattened(image: &ImageCase, finding: Finding) -> Finding {
-    let command = image.rbd(&["flatten", &image.spec.image]).display();
+    let command = image.rbd("flatten", &[&image.spec.image]).display();
     finding.commands([while_closed(&image.target_by_hand(), &[command])])
 }

@@ -87,12 +87,15 @@ fn advise_on_room(
 ) -> Finding {
     if let Some(pool) = facts.pools_over_quota.iter().find(|pool| pools.contains(&pool.as_str())) {
         finding.detail += &format!("; pool {pool} has reached its quota");
-        return finding.told_as(Variant::QuotaReached { pool: quoted(pool) });
+        let end_of_options = if pool.starts_with('-') { "-- " } else { "" };
+        let pool = format!("{end_of_options}{}", quoted(pool));
+        return finding.told_as(Variant::QuotaReached { pool });
     }
     let Some(osds) = facts.known_osds().filter(|osds| !osds.full.is_empty()) else {
         return finding;
     };
     finding.detail += &format!("; past the full ratio: {}", osds.full.join(", "));
+    let finding = finding.listing(&osds.full, ", ");
     let Some(ratio) = osds.full_ratio else { return finding };
     let shown = |ratio: u32| (f64::from(ratio) / 10_000.0).to_string();
     let now = shown(ratio);

@@ -51,7 +51,7 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
     }
     let pool = image.spec.pool.as_str();
     let option = "rbd_default_map_options";
-    let set = image.rbd_of_pool(&["config", "pool", "set", pool, option, "ms_mode=prefer-crc"]);
+    let set = image.rbd_of_pool("config pool set", &[pool, option, "ms_mode=prefer-crc"]);
     Some(finding.steps(image.survey.guest.vmid, [set]))
 }
 

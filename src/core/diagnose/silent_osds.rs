@@ -6,15 +6,25 @@
 //! no safeguard, because it counts a dead OSD that is still marked up.
 
 use crate::base::command::Command;
+use crate::base::dates::shown_duration;
+use crate::base::first_few::first_few;
 use crate::base::reading::Failure;
 use crate::diagnose::activating;
+use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::osd_flags::{with_nodown, with_noup};
-use crate::facts::ceph::cluster::{ClusterFacts, HeaderPlacement, Osds, PoolSpread, SilentOsd};
+use crate::diagnose::pool_availability::is_timeout;
+use crate::facts::ceph::cluster::{
+    ClockSkew, ClusterFacts, HeaderPlacement, Osds, PoolSpread, SilentOsd,
+};
 use crate::facts::ceph::mon_probe::ProbeAnswer;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Variant};
 use crate::rbd::spec::Spec;
 use std::collections::BTreeMap;
+
+/// The difference between the monitors' clocks from which it is named as a cause. Ceph warns from
+/// 0.05 s on, which is common and harmless. A monitor's lease lasts 5 s (`mon_lease`).
+const HARMFUL_SKEW_SECS: u64 = 5;
 
 /// Pools whose CRUSH rule finds too few OSDs to serve any data, however many of them are up.
 pub(super) fn pools_without_osds(vmid: u32, facts: &ClusterFacts) -> Vec<Finding> {
@@ -82,8 +92,8 @@ fn too_few_osds(
     }
     if bucket == "host" && *buckets == 1 && osds >= min_size {
         let create = Command::words("ceph osd crush rule create-replicated per-osd");
-        let create = create.args([root, "osd"]).args(device_class);
-        let set = Command::new("ceph").args(["osd", "pool", "set", &pool, "crush_rule", "per-osd"]);
+        let create = create.names([root, "osd"].into_iter().chain(device_class.as_deref()));
+        let set = Command::words("ceph osd pool set").names([&pool, "crush_rule", "per-osd"]);
         let finding = Finding::of(Variant::SingleHostForPool { pool, wanted }, detail);
         return finding.steps(vmid, [create, set]);
     }
@@ -100,57 +110,134 @@ fn listed_osds(osds: &[String]) -> String {
     if osds.is_empty() { "no OSD".to_owned() } else { osds.join(", ") }
 }
 
-/// Explains why this image does not answer, or returns `None` if its pool's placement groups
-/// already do. `failure` is the error from opening it.
-pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) -> Option<Finding> {
-    Some(with_noup(by_osds(facts, image, failure)?, facts))
+/// An image that does not answer, and what is known of its cluster.
+#[derive(Clone, Copy)]
+pub(super) struct SilentImage<'a> {
+    pub facts: &'a ClusterFacts,
+    pub daemons: DaemonManagement,
+    pub image: &'a Spec,
+    /// The error from opening it.
+    pub failure: &'a Failure,
 }
 
-fn by_osds(facts: &ClusterFacts, image: &Spec, failure: &Failure) -> Option<Finding> {
-    let placement = facts.header_placements.iter().find(|placement| placement.image == *image);
-    let osds = facts.known_osds();
-    let place = placement.map(|HeaderPlacement { object, group, osds, .. }| {
-        format!("; {object} is in placement group {group}, on {}", listed_osds(osds))
-    });
-    let place = place.unwrap_or_default();
-    let new_finding = |evidence: &str| {
-        let detail = format!("{evidence}; the monitors answer; {failure}{place}");
+impl SilentImage<'_> {
+    /// Explains why the image does not answer, or returns `None` if its pool's placement groups
+    /// already do.
+    pub(super) fn why(self) -> Option<Finding> {
+        let finding = self.by_named_osds().or_else(|| self.without_culprit())?;
+        Some(with_clock_skew(with_noup(finding, self.facts), self.facts))
+    }
+
+    fn placement(&self) -> Option<&HeaderPlacement> {
+        self.facts.header_placements.iter().find(|placement| placement.image == *self.image)
+    }
+
+    /// The OSDs of the image's placement group that failed their probes. `None` unless each of
+    /// them was probed.
+    fn silent_in_group(&self) -> Option<&[SilentOsd]> {
+        self.placement()?.silent.as_deref()
+    }
+
+    /// The OSDs of the whole cluster that failed their probes.
+    fn silent_anywhere(&self) -> &[SilentOsd] {
+        self.facts.known_osds().map_or(&[], |osds| &osds.silent)
+    }
+
+    /// Returns the error from opening the image, and where the image is.
+    fn failure_and_place(&self) -> String {
+        let failure = self.failure;
+        let Some(HeaderPlacement { object, group, osds, .. }) = self.placement() else {
+            return failure.to_string();
+        };
+        format!("{failure}; {object} is in placement group {group}, on {}", listed_osds(osds))
+    }
+
+    fn finding(&self, evidence: &str) -> Finding {
+        let detail = format!("{evidence}; the monitors answer; {}", self.failure_and_place());
         Finding::new(Code::OsdsSilent, detail).fixed_by(RemedyKind::Wait)
-    };
-    let others = osds.map_or(&[][..], |osds| &osds.silent);
-    let in_group = placement.and_then(|placement| placement.silent.as_deref());
-    let by_probes = |silent| {
-        let finding = failed_probes(silent, in_group.is_some(), others, &new_finding)?;
-        Some(with_nodown(finding, facts))
-    };
-    let found = osds
-        .and_then(|osds| unfound_object(osds, placement, &new_finding))
-        .or_else(|| by_probes(in_group.filter(|_| !placement.is_some_and(lacks_osds))?))
-        .or_else(|| osds_down(osds?, placement, &new_finding))
-        .or_else(|| by_probes(in_group.unwrap_or(others)))
-        .or_else(|| osds_offer_no_mode(osds?, &new_finding));
-    let is_explained_by_groups =
-        activating::is_stuck(facts, &image.pool, true) || has_lost_groups(facts, &image.pool);
-    if found.is_some() || is_explained_by_groups {
-        return found;
     }
-    if in_group.is_some() && placement.is_some_and(|placement| !placement.osds.is_empty()) {
-        let mut finding =
-            new_finding("each OSD of the image's placement group accepts connections");
-        if !others.is_empty() {
-            finding.detail += &format!("; outside that group: {}", listed_probes(others));
+
+    /// Returns the finding if there is evidence against particular OSDs.
+    pub(super) fn by_named_osds(self) -> Option<Finding> {
+        let osds = self.facts.known_osds();
+        let in_group = self.silent_in_group();
+        if let Some(finding) = osds.and_then(|osds| unfound_object(self, osds)) {
+            return Some(finding);
         }
-        return Some(finding.told_as(Variant::NoOsdSilent));
+        if !self.placement().is_some_and(lacks_osds) {
+            if let Some(finding) = in_group.and_then(|silent| failed_probes(self, silent)) {
+                return Some(finding);
+            }
+        }
+        osds.and_then(|osds| osds_down(self, osds))
+            .or_else(|| failed_probes(self, in_group.unwrap_or(self.silent_anywhere())))
+            .or_else(|| osds_offer_no_mode(self, osds?))
     }
-    let evidence = "requests for the image are not answered, although the monitors answer";
-    Some(Finding::of(Variant::ImageSilent, format!("{evidence}; {failure}{place}")))
+
+    fn without_culprit(self) -> Option<Finding> {
+        let Self { facts, image, .. } = self;
+        if activating::is_stuck(facts, &image.pool, true) || has_lost_groups(facts, &image.pool) {
+            return None;
+        }
+        let has_osds = self.placement().is_some_and(|placement| !placement.osds.is_empty());
+        if has_osds && self.silent_in_group().is_some() {
+            let mut finding =
+                self.finding("each OSD of the image's placement group accepts connections");
+            let others = described_probes(self.silent_anywhere());
+            if !others.is_empty() {
+                finding.detail += &format!("; outside that group: {}", others.join("; "));
+            }
+            return Some(finding.listing(&others, "; ").told_as(Variant::NoOsdSilent));
+        }
+        let seen = self.failure_and_place();
+        if let Some(unanswered) = unanswered_by_monitors(facts) {
+            let detail = format!("requests to the monitors time out; {unanswered}; {seen}");
+            let advice = Advice::CheckSlowMonitors.text();
+            return Some(Finding::of(Variant::MonitorsTimeOut { advice }, detail));
+        }
+        let evidence = "requests for the image are not answered, although the monitors answer";
+        Some(Finding::of(Variant::ImageSilent, format!("{evidence}; {seen}")))
+    }
 }
 
-/// Whether the finding about the pool's inactive groups stops the start, and says that their data
-/// is on no OSD.
+/// Returns the first question that the monitors did not answer in time. The blocklist and the
+/// health are asked for at once, so that they cannot just have come too late in the survey.
+fn unanswered_by_monitors(facts: &ClusterFacts) -> Option<&Failure> {
+    let failures = [facts.blocklist.failure(), facts.health.failure()];
+    failures.into_iter().flatten().find(|failure| is_timeout(failure))
+}
+
+/// Puts the clocks first if they are far apart. OSDs then get no valid keys, and starting them does
+/// not help.
+fn with_clock_skew(mut finding: Finding, facts: &ClusterFacts) -> Finding {
+    let Some(ClockSkew { monitor, seconds }) = &facts.clock_skew else { return finding };
+    if *seconds < HARMFUL_SKEW_SECS {
+        return finding;
+    }
+    let skew = shown_duration(*seconds);
+    finding.detail = format!(
+        "MON_CLOCK_SKEW: the clock of mon.{monitor} differs from the leading monitor's by \
+            {seconds} s; {}",
+        finding.detail
+    );
+    let advice = match unanswered_by_monitors(facts) {
+        Some(_) => Advice::CheckSlowMonitors.text(),
+        None => finding.remedy.text.clone(),
+    };
+    // The advice may still end with the steps for the OSDs.
+    let safe = finding.remedy.safe;
+    finding = finding.told_as(Variant::ClocksApart { skew, advice });
+    finding.remedy.safe = safe;
+    finding
+}
+
+/// Whether the finding about the pool's inactive groups stops the start, and explains that their
+/// data may be on no OSD.
 fn has_lost_groups(facts: &ClusterFacts, pool: &str) -> bool {
     match (facts.inactive_pool(pool), facts.known_osds()) {
-        (Some(found), Some(osds)) => !found.is_early && osds.have_lost_groups(found.known_cause()),
+        (Some(found), Some(osds)) => {
+            !found.is_early && osds.may_have_lost_groups(found.known_cause())
+        }
         _ => false,
     }
 }
@@ -162,87 +249,101 @@ fn lacks_osds(placement: &HeaderPlacement) -> bool {
 
 /// The last writes of an object are on an OSD that is down, and Ceph lets every request for the
 /// object wait until it is back.
-fn unfound_object(
-    osds: &Osds,
-    placement: Option<&HeaderPlacement>,
-    new_finding: &dyn Fn(&str) -> Finding,
-) -> Option<Finding> {
-    let HeaderPlacement { group, .. } = placement.filter(|placement| placement.unfound)?;
+fn unfound_object(silent: SilentImage<'_>, osds: &Osds) -> Option<Finding> {
+    let HeaderPlacement { group, .. } = silent.placement().filter(|placement| placement.unfound)?;
     let commands = ["ceph health detail", "ceph osd tree"].map(Command::words);
-    let missing = match osds.down.as_slice() {
+    let until = match osds.down.as_slice() {
         [] => {
             let evidence =
                 format!("placement group {group} has unfound objects, and no OSD is down");
             let variant = Variant::ObjectUnfoundAllUp { group: group.clone() };
-            return Some(new_finding(&evidence).told_as(variant).commands([commands[0].clone()]));
+            return Some(
+                silent.finding(&evidence).told_as(variant).commands([commands[0].clone()]),
+            );
         }
-        [one] => one.clone(),
-        several => format!("one of these OSDs is back: {}", several.join(", ")),
+        [one] => format!("{one} is back"),
+        several => format!("one of these OSDs is back: {}", first_few(several, ", ")),
     };
-    let is_one = osds.down.len() == 1;
-    let until = if is_one { format!("{missing} is back") } else { missing };
     let evidence =
         format!("placement group {group} has unfound objects; down: {}", osds.down.join(", "));
-    Some(new_finding(&evidence).told_as(Variant::ObjectUnfound { until }).commands(commands))
+    let variant = Variant::ObjectUnfound { until, start: silent.daemons.start_osds() };
+    Some(silent.finding(&evidence).listing(&osds.down, ", ").told_as(variant).commands(commands))
 }
 
 /// While fewer than half of the OSDs are down the others take their place, unless the image's own
 /// placement group lacks too many.
-fn osds_down(
-    osds: &Osds,
-    placement: Option<&HeaderPlacement>,
-    new_finding: &dyn Fn(&str) -> Finding,
-) -> Option<Finding> {
+fn osds_down(silent: SilentImage<'_>, osds: &Osds) -> Option<Finding> {
     let Osds { all, down, .. } = osds;
-    if down.is_empty() || 2 * down.len() < *all && !placement.is_some_and(lacks_osds) {
+    if down.is_empty() || 2 * down.len() < *all && !silent.placement().is_some_and(lacks_osds) {
         return None;
     }
-    let finding =
-        new_finding(&format!("{} of {all} OSDs are down: {}", down.len(), down.join(", ")));
+    let how_many = match down.len() {
+        1 if *all == 1 => "the only OSD is".to_owned(),
+        1 => format!("1 of {all} OSDs is"),
+        several => format!("{several} of {all} OSDs are"),
+    };
+    let evidence = format!("{} of {all} OSDs are down: {}", down.len(), down.join(", "));
+    let variant = Variant::OsdsDown { how_many, start: silent.daemons.start_osds() };
+    let finding = silent.finding(&evidence).listing(down, ", ").told_as(variant);
     Some(finding.commands([Command::words("ceph osd tree")]))
 }
 
-/// Reports OSDs that the monitors list as up, but that do not answer this node. `is_of_group`: all
-/// OSDs of the image's placement group were probed, and `silent` are of these. `others` failed the
-/// probes of the whole cluster.
-fn failed_probes(
-    silent: &[SilentOsd],
-    is_of_group: bool,
-    others: &[SilentOsd],
-    new_finding: &dyn Fn(&str) -> Finding,
-) -> Option<Finding> {
-    let further = others.iter().filter(|other| silent.iter().all(|one| one.osd != other.osd));
-    let all: Vec<SilentOsd> = silent.iter().chain(further).cloned().collect();
-    let finding = (!silent.is_empty()).then(|| new_finding(&listed_probes(&all)))?;
-    let ([SilentOsd { osd, probe }], true) = (silent, is_of_group) else {
-        return Some(finding.told_as(Variant::OsdsOutOfReach));
+/// Reports OSDs that the monitors list as up, but that do not answer this node. `failed` are those
+/// of the image's placement group if all of its OSDs were probed, or else those of the cluster.
+fn failed_probes(silent: SilentImage<'_>, failed: &[SilentOsd]) -> Option<Finding> {
+    if failed.is_empty() {
+        return None;
+    }
+    let others = silent.silent_anywhere().iter();
+    let further = others.filter(|other| failed.iter().all(|one| one.osd != other.osd));
+    let all: Vec<SilentOsd> = failed.iter().chain(further).cloned().collect();
+    let probes = described_probes(&all);
+    let finding = silent.finding(&probes.join("; ")).listing(&probes, "; ");
+    let finding = match failed {
+        [one] if silent.silent_in_group().is_some() => {
+            of_one_osd(finding, one, all.len() == 1, silent.daemons)
+        }
+        _ => finding.told_as(Variant::OsdsOutOfReach),
     };
-    let number = osd.trim_start_matches("osd.").split(' ').next().unwrap_or_default();
-    let osd = osd.clone();
-    let number = number.to_owned();
-    Some(match probe.answer {
-        ProbeAnswer::Silence if all.len() == 1 => {
+    Some(with_nodown(finding, silent.facts))
+}
+
+/// Names the only OSD of the image's group that failed its probe. `is_alone` says that no other OSD
+/// of the cluster did.
+fn of_one_osd(
+    finding: Finding,
+    silent: &SilentOsd,
+    is_alone: bool,
+    daemons: DaemonManagement,
+) -> Finding {
+    let osd = silent.osd.clone();
+    let number = osd.trim_start_matches("osd.").split(' ').next().unwrap_or_default().to_owned();
+    match silent.probe.answer {
+        ProbeAnswer::Silence if is_alone => {
             let ask = Command::words("ceph osd ok-to-stop").arg(&number);
-            finding.told_as(Variant::WaitsForOsd { osd, number }).commands([ask])
+            let restart = daemons.restart_osd(number.clone());
+            finding.told_as(Variant::WaitsForOsd { osd, number, restart }).commands([ask])
         }
         ProbeAnswer::Silence => finding.told_as(Variant::OsdsOutOfReach),
         // This node cannot tell a dead OSD from one that only it cannot reach.
-        _ => finding.told_as(Variant::OsdOutOfReach { osd, number }),
-    })
+        _ => {
+            let status = daemons.status_of_osd(&number);
+            finding.told_as(Variant::OsdOutOfReach { osd, number, status })
+        }
+    }
 }
 
-fn listed_probes(silent: &[SilentOsd]) -> String {
-    let probes = silent.iter().map(|SilentOsd { osd, probe }| format!("{osd}: {probe}"));
-    probes.collect::<Vec<_>>().join("; ")
+fn described_probes(silent: &[SilentOsd]) -> Vec<String> {
+    silent.iter().map(|SilentOsd { osd, probe }| format!("{osd}: {probe}")).collect()
 }
 
-fn osds_offer_no_mode(osds: &Osds, new_finding: &dyn Fn(&str) -> Finding) -> Option<Finding> {
+fn osds_offer_no_mode(silent: SilentImage<'_>, osds: &Osds) -> Option<Finding> {
     let mode = osds.only_mode.as_ref()?;
     let evidence = format!(
         "the OSDs accept connections, but this node only accepts the mode `{mode}` \
             (`ms_client_mode`)"
     );
-    Some(new_finding(&evidence).told_as(Variant::OsdsOfferNoMode))
+    Some(silent.finding(&evidence).told_as(Variant::OsdsOfferNoMode))
 }
 
 #[cfg(test)]
@@ -284,7 +385,10 @@ mod tests {
 
     fn why(change: Value) -> Finding {
         let image = Spec { pool: "vms".into(), namespace: None, image: "vm-1-disk-0".into() };
-        why_silent(&facts(change), &image, &Failure::errno("open", 110)).unwrap()
+        let (facts, failure) = (&facts(change), &Failure::errno("open", 110));
+        SilentImage { facts, daemons: DaemonManagement::OfProxmoxVe, image: &image, failure }
+            .why()
+            .unwrap()
     }
 
     #[test]
@@ -339,7 +443,7 @@ mod tests {
             (osds(json!({ "only_mode": "secure" })), "OsdsOfferNoMode", ""),
             (osds(json!({ "activating": 3 })), "ImageSilent", "but the image does not"),
             // Two of five are down, and the image is on these two.
-            (group(&["osd.2 on pve3"], false, &both), "osds-silent", "OSDs do not"),
+            (group(&["osd.2 on pve3"], false, &both), "OsdsDown", "2 of 5 OSDs are down"),
             (
                 group(&["osd.2 on pve3"], true, &both[..1]),
                 "ObjectUnfound",

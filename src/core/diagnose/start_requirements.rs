@@ -1,6 +1,7 @@
 //! Findings about what a start needs besides the guest's RBD disks, and about its last start. Only
 //! the surveys of `check` and `rehearse` have these facts.
 
+use crate::base::dates::shown_duration;
 use crate::base::plain::plain;
 use crate::base::quote::quoted;
 use crate::diagnose::finding::Finding;
@@ -26,7 +27,7 @@ fn failed_start(start: &FailedStartTask) -> Finding {
     let mut evidence = Vec::from_iter(cause.as_ref().map(|_| error.clone()));
     evidence.push(format!("the task log is {log}"));
     evidence.extend(config_changed.then(|| "the guest's config has changed since".to_owned()));
-    let age = shown_age(*age);
+    let age = shown_duration(*age);
     let why = plain(&match cause {
         // A script's last words need not be about its failure.
         Some(output) if error.starts_with("hookscript error") => {
@@ -35,16 +36,6 @@ fn failed_start(start: &FailedStartTask) -> Finding {
         _ => cause.as_ref().unwrap_or(error).clone(),
     });
     Finding::of(Variant::StartFailedWith { age, why }, evidence.join("; "))
-}
-
-/// `40 s`, `3 min`, `5 h`, `12 days`
-fn shown_age(seconds: u64) -> String {
-    match seconds {
-        0..60 => format!("{seconds} s"),
-        60..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
 }
 
 fn stuck(vmid: u32, process: &StuckProcess) -> Finding {

@@ -97,5 +97,5 @@ fn present_name(survey: &Survey, disk: &DiskFacts, mapping: &Mapping) -> Option<
     let theirs = mapping.identity();
     let id = theirs.id.filter(|id| !id.is_empty())?;
     let here = (own.fsid, own.pool, own.namespace) == (theirs.fsid, theirs.pool, theirs.namespace);
-    here.then(|| command("rbd", storage, &["info", "--image-id", id]))
+    here.then(|| command("rbd", storage, "info --image-id", &[]).arg(id))
 }

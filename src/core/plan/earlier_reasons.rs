@@ -4,8 +4,8 @@
 //! their last known values ([`as_last_read`]) and passed to [`diagnose`]. Old values can only
 //! sustain a refusal. They never add a reason or justify a change.
 
-use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::{causes, diagnose, disk_of};
 use crate::facts::survey::Survey;
 use crate::plan::last_read::as_last_read;
 use crate::plan::urgency::is_part;
@@ -54,7 +54,7 @@ impl EarlierReasons {
         let stopping = findings.iter().filter(|finding| finding.stops()).cloned();
         self.0 = stopping.map(|finding| EarlierReason { finding, seen: survey.clone() }).collect();
         findings.extend(standing.iter().map(|reason| reason.finding.clone()));
-        findings.sort_by_key(|finding| Reverse(finding.severity));
+        causes::sort(&mut findings);
         self.0.extend(standing);
         self.0.sort_by_key(|reason| Reverse(reason.finding.severity));
         findings
@@ -94,7 +94,8 @@ impl EarlierReason {
         // Proxmox VE starts the guest with the config that it read before it called the hook. So a
         // config that has moved since, or has lost the disk, does not remove the reason.
         let is_still_here = survey.guest.node == survey.node.name;
-        if is_still_here && has_disk_of(survey, &finding) == has_disk_of(&seen, &finding) {
+        let has_disk = |survey| disk_of(survey, &finding).is_some();
+        if is_still_here && has_disk(survey) == has_disk(&seen) {
             seen = as_last_read(survey, &seen);
             let mut findings = diagnose(&seen, policy).into_iter();
             finding = findings.find(|found| found.stops() && continues(found, &finding))?;
@@ -119,10 +120,6 @@ impl EarlierReason {
             && self.finding.code.has(Trait::AwaitsCluster);
         (new.code == self.finding.code || is_cut_off) && has_same_subject(new, &self.finding)
     }
-}
-
-fn has_disk_of(survey: &Survey, finding: &Finding) -> bool {
-    survey.disks.iter().any(|disk| Some(&disk.disk.key) == finding.disk.as_ref())
 }
 
 fn was_made(action: &Action, history: &[ActionReport]) -> bool {

@@ -217,6 +217,8 @@ fn fill_cluster<'a>(
         groups_per_osd,
         cache_tiers,
         osds,
+        // It only changes the words of a reason.
+        clock_skew: _,
         header_placements,
         only_protocol,
         blocklist,

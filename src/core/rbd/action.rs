@@ -34,9 +34,9 @@ impl Target {
         ImageIdentity::new(&self.fsid, &self.spec, self.id.as_deref())
     }
 
-    /// Returns `rbd` with the storage's arguments, followed by these.
-    pub fn rbd(&self, arguments: &[&str]) -> Command {
-        Command::new("rbd").args(&self.rbd_arguments).args(arguments)
+    /// Returns `rbd` with the storage's arguments, a subcommand such as `lock ls`, and its names.
+    pub fn rbd(&self, subcommand: &str, names: &[&str]) -> Command {
+        Command::new("rbd").args(&self.rbd_arguments).args(subcommand.split(' ')).names(names)
     }
 }
 

@@ -8,6 +8,7 @@ use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::session::open;
+use crate::read::pve::connection::needs_conf_option;
 use crate::sys::root::Root;
 use libc::ETIMEDOUT;
 use serde::Deserialize;
@@ -92,6 +93,7 @@ pub fn admin(root: &Root) -> Option<Connection> {
         mon_host: None,
         user: "admin".to_owned(),
         keyring: Some(file("/etc/pve/priv/ceph.client.admin.keyring")?),
+        needs_conf_option: needs_conf_option(root),
         ..Connection::default()
     })
 }

@@ -122,6 +122,7 @@ impl PartialClusterFacts {
             groups_per_osd: None,
             cache_tiers: BTreeMap::new(),
             osds: None,
+            clock_skew: None,
             header_placements: Vec::new(),
             only_protocol: Lookup::Unknown,
             blocklist: late("ask the monitors for `osd blocklist ls`"),
@@ -213,6 +214,9 @@ fn read_and_send(
                 read_header_placements(asked, images, |placements| {
                     send_fact(sender, placements, |facts| &mut facts.header_placements);
                 });
+            });
+            scope.spawn(move || {
+                send_fact(sender, monitors::read_clock_skew(asked), |facts| &mut facts.clock_skew);
             });
             send_fact(sender, Some(osds::probe_osds(asked)), |facts| &mut facts.osds);
         };

@@ -2,7 +2,7 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, OrFailure, Origin};
-use crate::facts::ceph::conf::first_odd_character;
+use crate::facts::ceph::conf::{DEFAULT_CONF, first_odd_character};
 use crate::facts::pve::connection::Connection;
 use crate::read::ceph::fatal_options::refuse_fatal_options;
 use crate::read::ceph::ffi::Cluster;
@@ -69,9 +69,6 @@ pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluste
     cluster.connect().or_failure(format_args!("connect to {}", describe_connection(connection)))?;
     Ok(Arc::new(cluster))
 }
-
-/// The first path that Ceph tries when no ceph.conf is given.
-pub(super) const DEFAULT_CONF: &str = "/etc/ceph/ceph.conf";
 
 /// The timeout for `ceph-conf`.
 const CEPH_CONF_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,9 +1,9 @@
 //! Checks whether plain `rbd` reaches a storage's cluster, so that suggested commands can omit the
 //! connection options.
 
+use crate::facts::ceph::conf::DEFAULT_CONF;
 use crate::facts::ceph::keyring::has_same_key;
 use crate::facts::pve::connection::Connection;
-use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::qemu_keyring;
 use crate::sys::limited_read::read_config;
 use std::fs;

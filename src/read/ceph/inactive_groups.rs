@@ -29,7 +29,7 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The monitors are asked for the OSDs of this many groups at most, shared out among the pools.
 const MAX_MAPPED_GROUPS: usize = 512;
 
-/// `pg dump pgs_brief osds`.
+/// `pg dump pgs_brief`, or `pg dump pgs_brief osds`.
 #[derive(Deserialize)]
 struct ManagerReport {
     pg_stats: Vec<ReportedGroup>,
@@ -117,15 +117,32 @@ fn ask_manager(
     listed: &ListedGroups,
 ) -> Result<Vec<InactivePool>, Failure> {
     const WHAT: &str = "ask the manager for `pg dump`";
-    let command =
-        json!({ "prefix": "pg dump", "dumpcontents": ["pgs_brief", "osds"], "format": "json" });
     let shared = Arc::clone(cluster);
-    let report: ManagerReport =
-        deadline::answer(MANAGER_TIMEOUT, Failure::late(WHAT), move |_| {
+    let are_stuck = !listed.is_empty();
+    let report = deadline::answer(MANAGER_TIMEOUT, Failure::late(WHAT), move |_| {
+        read_report(are_stuck, |contents| {
+            let command =
+                json!({ "prefix": "pg dump", "dumpcontents": contents, "format": "json" });
             request(&shared, WHAT, &command, from_slice)
-        })?;
+        })
+    })?;
     let acting = map_unreported(cluster, pools, &report);
     Ok(by_manager(pools, listed, &report, &acting))
+}
+
+/// Asks for the states of the groups, and for the OSDs' reports only if they are needed to judge a
+/// group that is unreported and stuck. Up to Ceph 18, `osds` has the ping times of all pairs of
+/// OSDs, which can hang the manager of a large cluster (Ceph tracker 57460).
+fn read_report(
+    are_stuck: bool,
+    mut dump: impl FnMut(&[&str]) -> Result<ManagerReport, Failure>,
+) -> Result<ManagerReport, Failure> {
+    let report = dump(&["pgs_brief"])?;
+    if are_stuck && report.pg_stats.iter().any(|group| is_unreported(&group.state)) {
+        // The states are read again, so that both parts are of the same moment.
+        return dump(&["pgs_brief", "osds"]);
+    }
+    Ok(report)
 }
 
 /// Asks the monitors which OSDs should serve the groups that the manager has no news of.
@@ -288,6 +305,26 @@ mod tests {
         ] {
             let evidence = GroupEvidence { state, is_stuck, acting, min_size: 2 };
             assert_eq!(evidence.cause(&[0].into()), expected, "{state} {is_stuck} {acting:?}");
+        }
+    }
+
+    #[test]
+    fn the_osds_are_only_asked_for_if_a_stuck_group_is_unreported() {
+        for (state, are_stuck, has_osds) in [
+            ("undersized+peered", true, false),
+            ("down", true, false),
+            ("unknown", false, false),
+            ("unknown", true, true),
+            ("stale+active+clean", true, true),
+        ] {
+            let mut asked = Vec::new();
+            read_report(are_stuck, |contents| {
+                asked.extend(contents.iter().map(ToString::to_string));
+                let group = json!({ "pgid": "1.0", "state": state, "acting": [] });
+                Ok(from_value(json!({ "pg_stats": [group] })).unwrap())
+            })
+            .unwrap();
+            assert_eq!(asked.contains(&"osds".to_owned()), has_osds, "{state} {are_stuck}");
         }
     }
 

@@ -9,7 +9,8 @@
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::facts::ceph::conf::{
-    effective_setting, first_junk, first_refused, first_without_section, nearly_set, settings,
+    DEFAULT_CONF, effective_setting, first_junk, first_refused, first_without_section, nearly_set,
+    settings,
 };
 use crate::facts::ceph::mon_probe::{MonProbe, Protocol};
 use crate::facts::ceph::mon_reachability::{
@@ -18,7 +19,6 @@ use crate::facts::ceph::mon_reachability::{
 };
 use crate::facts::pve::connection::Connection;
 use crate::rbd::address::in_range;
-use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::mon_probe::probe_monitor;
 use crate::read::ceph::path_mtu::find_dropped_packet_size;
 use crate::read::ceph::session::open_own;

@@ -3,7 +3,7 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, OrFailure, Reading};
-use crate::facts::ceph::cluster::{GroupsPerOsd, Health, UNAVAILABLE};
+use crate::facts::ceph::cluster::{ClockSkew, GroupsPerOsd, Health, UNAVAILABLE};
 use crate::rbd::address::bare_address;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::features::Features;
@@ -21,6 +21,29 @@ pub fn read_blocklist(cluster: &Cluster) -> Reading<Vec<BlocklistEntry>> {
 
 pub fn read_health(cluster: &Cluster) -> Reading<Health> {
     ask_for(cluster, "health", parse_health).into()
+}
+
+/// Reads the figures behind the health check `MON_CLOCK_SKEW`. Returns `None` if the clocks agree
+/// to the second, or the monitors do not say.
+pub fn read_clock_skew(cluster: &Cluster) -> Option<ClockSkew> {
+    ask_for(cluster, "time-sync-status", parse_clock_skew).ok()?
+}
+
+fn parse_clock_skew(answer: &[u8]) -> JsonResult<Option<ClockSkew>> {
+    #[derive(Deserialize)]
+    struct MonitorClock {
+        /// In seconds; negative if the clock is behind the leading monitor's.
+        skew: f64,
+    }
+    #[derive(Deserialize)]
+    struct TimeSyncStatus {
+        #[serde(default)]
+        time_skew_status: BTreeMap<String, MonitorClock>,
+    }
+    let clocks = serde_json::from_slice::<TimeSyncStatus>(answer)?.time_skew_status.into_iter();
+    let skews = clocks
+        .map(|(monitor, clock)| ClockSkew { monitor, seconds: clock.skew.abs().round() as u64 });
+    Ok(skews.filter(|skew| skew.seconds > 0).max_by_key(|skew| skew.seconds))
 }
 
 /// The public IP addresses of the OSDs that are up.

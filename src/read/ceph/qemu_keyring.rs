@@ -4,12 +4,11 @@
 //! `rbd` gets `-n`, `-c` and `--keyring`. QEMU with `-blockdev` gets only a user and a ceph.conf.
 
 use crate::base::reading::{Failure, Reading};
-use crate::facts::ceph::conf::{effective_setting, settings};
+use crate::facts::ceph::conf::{DEFAULT_CONF, effective_setting, settings};
 use crate::facts::ceph::keyring::{ADMIN, KeyType, has_same_key, read_key};
 use crate::facts::ceph::keyring_paths::keyring_paths;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::pve::connection::Connection;
-use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::deadline;
 use crate::read::ceph::session::open_own;
 use crate::sys::limited_read::{read_config, read_config_text};

@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 /// The last words of the monitors' commands that only read, such as `osd pool ls`.
-const READING_COMMANDS: [&str; 13] = [
+const READING_COMMANDS: [&str; 14] = [
     "df",
     "dump",
     "find",
@@ -17,6 +17,7 @@ const READING_COMMANDS: [&str; 13] = [
     "quorum_status",
     "sessions",
     "status",
+    "time-sync-status",
     "tree",
 ];
 

@@ -9,14 +9,14 @@ use crate::facts::pve::keyring::UnusableKey;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::read::gather::SurveyOptions;
-use crate::read::gather::images::{ask_ceph, storages_and_clusters_of};
+use crate::read::gather::clusters::{ask_ceph, storages_and_clusters_of};
 use crate::read::pve::qemu;
 use crate::sys::root::Root;
 use std::cell::LazyCell;
 use std::collections::HashMap;
 
 /// A storage of one guest that is to be read again.
-struct Wanted {
+struct StorageToRead {
     /// The index of the guest's survey.
     survey: usize,
     storage: String,
@@ -41,7 +41,7 @@ pub fn read_again(root: &Root, options: &SurveyOptions, surveys: &mut [Survey]) 
         if cluster.failure().is_some_and(|failure| !leaves_key_open(failure)) {
             continue;
         }
-        for Wanted { survey, storage, key } in wanted {
+        for StorageToRead { survey, storage, key } in wanted {
             let Some(storage) = storages.get(&storage) else { continue };
             let storage = StorageFacts { unusable_key: Some(key), ..storage.clone() };
             replace(&mut surveys[survey], storage, cluster, &disks);
@@ -49,9 +49,9 @@ pub fn read_again(root: &Root, options: &SurveyOptions, surveys: &mut [Survey]) 
     }
 }
 
-fn by_connection(root: &Root, surveys: &[Survey]) -> HashMap<Connection, Vec<Wanted>> {
+fn by_connection(root: &Root, surveys: &[Survey]) -> HashMap<Connection, Vec<StorageToRead>> {
     let installed = LazyCell::new(|| qemu::installed(root));
-    let mut all: HashMap<Connection, Vec<Wanted>> = HashMap::new();
+    let mut all: HashMap<Connection, Vec<StorageToRead>> = HashMap::new();
     for (index, survey) in surveys.iter().enumerate() {
         for (id, storage) in &survey.storages {
             let Some(failure) = failure_of_key(survey, storage) else { continue };
@@ -67,7 +67,7 @@ fn by_connection(root: &Root, surveys: &[Survey]) -> HashMap<Connection, Vec<Wan
                 reachability: storage.reachability.clone(),
                 by_blockdev,
             };
-            all.entry(of_qemu).or_default().push(Wanted {
+            all.entry(of_qemu).or_default().push(StorageToRead {
                 survey: index,
                 storage: id.clone(),
                 key,

@@ -2,6 +2,7 @@
 //! hold the guest's disks. [`images`] creates it, and [`gather`] lists what is added to it.
 
 mod as_qemu;
+mod clusters;
 mod image_users;
 mod images;
 mod mappings;

@@ -1,32 +1,54 @@
 //! How Proxmox VE connects to a storage's Ceph cluster: conf file, monitors, user and keyring.
 
 use crate::base::reading::{Failure, Origin};
+use crate::facts::ceph::conf::{DEFAULT_CONF, effective_setting, settings};
+use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::perl::{is_true, split_list};
 use crate::facts::pve::storage::RbdStorage;
 use crate::read::pve::hosts::monitor;
+use crate::sys::limited_read::read_config_text;
 use crate::sys::root::Root;
+use std::fs;
 use std::path::PathBuf;
+
+/// The ceph.conf of the node's own cluster.
+const OWN_CONF: &str = "/etc/pve/ceph.conf";
 
 /// Returns the options Proxmox VE uses to connect to the storage's cluster. Fails if it cannot tell
 /// whether a file exists.
 ///
-/// Keyrings and conf files are only checked for existence, never read.
+/// Keyrings are only checked for existence, never read.
 pub fn connection(root: &Root, storage: &RbdStorage) -> Result<Connection, Failure> {
     let private = format!("/etc/pve/priv/ceph/{}", storage.id);
     let conf = match storage.monhost {
-        None => Some(shown(root.path("/etc/pve/ceph.conf"))),
+        None => Some(shown(root.path(OWN_CONF))),
         Some(_) => existing(root, &format!("{private}.conf"))?,
     };
     let monitors = storage.monhost.as_deref().map(mon_host);
     let user = storage.username.clone().filter(|user| user != "0");
     Ok(Connection {
+        needs_conf_option: storage.monhost.is_none() && needs_conf_option(root),
         conf,
         mon_host: monitors.filter(|list| is_true(list.as_bytes())),
         user: user.unwrap_or_else(|| "admin".to_owned()),
         keyring: existing(root, &format!("{private}.keyring"))?,
         ..Connection::default()
     })
+}
+
+/// Whether a plain `ceph` on this node misses the node's own cluster. Proxmox VE links Ceph's
+/// default file to its own only on nodes that have had a Ceph daemon, or `pveceph init`.
+pub fn needs_conf_option(root: &Root) -> bool {
+    let own = root.path(OWN_CONF);
+    let default = std::env::var_os("CEPH_CONF").map_or(root.path(DEFAULT_CONF), PathBuf::from);
+    if fs::read_link(&default).is_ok_and(|target| target == own) {
+        return false;
+    }
+    let Ok(own) = read_config_text(own) else { return false };
+    let fsid =
+        |text: &str| effective_setting(&settings(text, "fsid"), ADMIN).map(|it| it.value.clone());
+    !read_config_text(default).is_ok_and(|default| fsid(&default) == fsid(&own))
 }
 
 /// A `monhost` line as PVE hands it to `rbd -m` (`PVE::CephConfig::hostlist`).

@@ -53,16 +53,26 @@ pub(super) fn load_for(
     let may_run = start == WhichStart::Next && config.has_pending() && !is_stopped();
     config.main = start_config(*kind, &config, if may_run { WhichStart::Begun } else { start });
     let mut guest = of_config(&source, storages, config);
-    // Proxmox VE does not support `snapshot=1` with `-blockdev`. Such a start fails, so the disk is
-    // not written either if the machine version is unknown.
-    let has_overlay = guest.disks.iter().any(|disk| disk.overlay);
-    if has_overlay && qemu::by_blockdev(&guest, &qemu::installed(root)) == Some(true) {
-        guest.disks.iter_mut().for_each(|disk| disk.overlay = false);
+    if guest.disks.iter().any(|disk| disk.overlay || has_separator(disk)) {
+        let by_blockdev = qemu::by_blockdev(&guest, &qemu::installed(root)) == Some(true);
+        for disk in &mut guest.disks {
+            // Proxmox VE does not support `snapshot=1` with `-blockdev`. Such a start fails, so the
+            // disk is not written either if the machine version is unknown.
+            disk.overlay &= !by_blockdev;
+            disk.split_by_qemu = !by_blockdev && has_separator(disk);
+        }
     }
     if guest.is_windows() && guest.disks.iter().any(|disk| disk.krbd_storage) {
         guest.lacks_rxbounce = lacks_rxbounce(root);
     }
     Ok(guest)
+}
+
+/// Whether a drive's pool or image has a character at which QEMU splits an `rbd:` path.
+fn has_separator(disk: &Disk) -> bool {
+    let has_namespace = disk.pool.contains('/') && disk.namespace.is_none();
+    let has_snapshot = disk.image.as_ref().is_some_and(|image| image.contains('@'));
+    disk.is_librbd_drive() && !disk.before_hook && (has_namespace || has_snapshot)
 }
 
 /// Whether this node's Proxmox VE is known to map the disks of Windows guests like any others, as
@@ -303,6 +313,7 @@ impl VolumeLine<'_> {
             unopened: false,
             named_size: self.drive.size.and_then(parse_size),
             native_aio_cached: section.krbd && !is_container && self.is_native_aio_cached(),
+            split_by_qemu: false,
             pve_drops,
         })
     }

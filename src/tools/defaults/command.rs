@@ -1,6 +1,7 @@
 //! `defaults`: shows the default features of new images. `--set` changes them in ceph.conf or in
 //! the monitors' config database.
 
+use crate::base::command::Command;
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
 use crate::base::reading::{Failure, Reading};
@@ -10,6 +11,7 @@ use crate::change::steps::new_default::{MonitorDefault, NewDefault};
 use crate::commands::cli::Defaults;
 use crate::commands::confirm::confirm;
 use crate::commands::show;
+use crate::diagnose::external_cluster::ClusterRoute;
 use crate::facts::ceph::conf::{difference, effective_setting, settings, with_global};
 use crate::facts::krbd::KernelFacts;
 use crate::facts::pve::connection::Connection;
@@ -241,7 +243,9 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
         let mask =
             if specific.mask.is_empty() { String::new() } else { format!("/{}", specific.mask) };
         let section = &specific.section;
-        let command = format!("ceph config rm {section}{mask} {DEFAULT_FEATURES_OPTION}");
+        let remove = Command::words("ceph config rm")
+            .names([&format!("{section}{mask}"), DEFAULT_FEATURES_OPTION]);
+        let command = ClusterRoute::of(Some(&connection), true).display(remove);
         let remove = Advice::RemoveStrongerDefault { command }.text();
         return refuse(format!("the monitors have a more specific value for {section}: {remove}"));
     }

@@ -3,6 +3,7 @@
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Failure;
 use crate::commands::cli::Rehearse;
+use crate::commands::print_exactly;
 use crate::commands::{check_here, guests};
 use crate::node::many_guests::BulkSurveyOptions;
 use crate::read::pve::members::Members;
@@ -40,7 +41,7 @@ pub fn rehearse(root: &Root, options: &Rehearse) -> Result<Exit> {
     if options.json {
         outln!("{}", json::printed(&report::json(&rows, &columns)));
     } else if options.prometheus {
-        out!("{}", report::prometheus(&rows, &columns, at, took));
+        print_exactly(&report::prometheus(&rows, &columns, at, took));
         return Ok(Exit::Ready);
     } else {
         let shown: Vec<&RehearsalRow> =

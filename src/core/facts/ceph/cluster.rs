@@ -228,12 +228,23 @@ impl Osds {
         cause >= InactiveCause::NotOnItsOsd && !self.removed.is_empty()
     }
 
-    /// Whether no OSD has the current data of such groups. That an OSD does not report a group is
-    /// not enough, because the manager's last report from that OSD may be old.
-    pub fn have_lost_groups(&self, cause: InactiveCause) -> bool {
+    /// Whether the manager reports that no OSD has the current data of such groups, although all
+    /// are up. Its report may be from before the last OSD came up. That an OSD does not report a
+    /// group is not enough, because the manager's last report from that OSD may be old.
+    pub fn may_have_lost_groups(&self, cause: InactiveCause) -> bool {
         self.down.is_empty()
             && (cause == InactiveCause::Incomplete || self.may_miss_removed_ones(cause))
     }
+}
+
+/// The monitor whose clock differs most from the leading monitor's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ClockSkew {
+    /// Its name, without `mon.`.
+    pub monitor: String,
+    /// The difference in whole seconds, whichever clock is ahead.
+    pub seconds: u64,
 }
 
 /// An OSD that does not answer this node.
@@ -332,6 +343,9 @@ pub struct ClusterFacts {
     /// or has inactive placement groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub osds: Option<Reading<Osds>>,
+    /// How far the monitors' clocks are apart. Only read if an image was slow to open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock_skew: Option<ClockSkew>,
     /// The placement of the images that were slow to open, where the monitors report it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub header_placements: Vec<HeaderPlacement>,

@@ -9,6 +9,9 @@
 use crate::base::plain::character;
 use std::ops::Range;
 
+/// The first path that Ceph tries when no ceph.conf is given.
+pub const DEFAULT_CONF: &str = "/etc/ceph/ceph.conf";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
     /// `global`, `client`, `client.admin`.

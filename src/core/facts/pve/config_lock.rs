@@ -1,6 +1,7 @@
 //! The `lock:` setting of a guest config: what each value means, and when it is safe to unlock.
 //!
 //! The values come from `PVE::QemuServer` (`$confdesc->{lock}`) and `PVE::LXC::Config` (`lock`).
+//! A live import sets `import`, which is not in that list (`PVE::API2::Qemu`).
 //! `PVE::AbstractConfig::check_lock` fails a start on any of them. The one exception is a VM's
 //! `suspended`, because starting the VM resumes it.
 
@@ -47,6 +48,11 @@ fn meaning(lock: &str) -> Option<(&'static str, UnlockCaveat)> {
             UnlockCaveat::Then(
                 "Then restore the backup over the guest once more before you start it",
             ),
+        ),
+        "import" => (
+            "The VM is being imported while it runs, or that has failed: its disks are only half \
+                copied until the import has finished",
+            UnlockCaveat::Then("Then destroy this VM without starting it, and import it again"),
         ),
         "clone" => (
             "The guest is being cloned: its disks are incomplete until that has finished",
@@ -135,7 +141,7 @@ mod tests {
 
     /// The values that PVE 9 has (qemu-server 9.2.6, pve-container 6.1.10).
     const VM: &str =
-        "backup clone create migrate rollback snapshot snapshot-delete suspending suspended";
+        "backup clone create import migrate rollback snapshot snapshot-delete suspending suspended";
     const CONTAINER: &str = "backup create destroyed disk fstrim migrate mounted rollback snapshot \
         snapshot-delete";
 

@@ -22,6 +22,10 @@ pub struct Connection {
     /// `keyring`, ceph.conf then says where the key is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_of_qemu: bool,
+    /// It leads to the node's own cluster, but `ceph` and `rbd` on this node do not find that
+    /// cluster unless they are given `conf`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_conf_option: bool,
 }
 
 impl Connection {

@@ -90,6 +90,10 @@ pub struct Disk {
     /// this for krbd devices, but not for librbd.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub native_aio_cached: bool,
+    /// QEMU may get its pool and name as one path (`-drive`), and find a namespace or a snapshot in
+    /// them: `pool rbd/team`, `vm-100-disk-0@monday`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub split_by_qemu: bool,
     /// Why Proxmox VE 9.2 ignores this disk, if it does.
     pub pve_drops: Option<Dropped>,
 }
@@ -148,6 +152,12 @@ impl Disk {
     pub fn is_open_while_running(&self) -> bool {
         let is_dropped = self.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option);
         !self.unopened && self.role != Role::Vmstate && !is_dropped
+    }
+
+    /// Whether it is one of QEMU's librbd drives, which get `-blockdev` since machine version 10.0.
+    /// A hibernation state is none: `-loadstate` always names the keyring and the monitors.
+    pub fn is_librbd_drive(&self) -> bool {
+        self.access == RbdDriver::Librbd && self.is_open_while_running()
     }
 
     /// Whether it can be opened before any hook has run. That is so for a cloud-init image, and for

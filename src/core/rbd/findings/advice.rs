@@ -89,11 +89,11 @@ advice! {
             output of `rbd-preflight doctor --json`: they contain names and addresses, but no keys";
     // The summaries of a finding about a storage's key, for a VM whose QEMU connects without it.
     KeyNotNeededByStart { storage } Anytime
-        "the key of the storage {storage} is wrong or missing, so backups and snapshots will fail; \
-            this VM does not need it to start";
+        "the key of the storage {storage} is missing or rejected, so backups and snapshots will \
+            fail; this VM does not need it to start";
     KeyPerhapsNeededByStart { storage } Anytime
-        "the key of the storage {storage} is wrong or missing, so backups and snapshots will fail; \
-            the start fails too if the VM's machine version is older than 10.0";
+        "the key of the storage {storage} is missing or rejected, so backups and snapshots will \
+            fail; the start fails too if the VM's machine version is older than 10.0";
     // Added to advice about a storage with a `monhost`.
     AdministerExternalCluster Anytime
         "The cluster is external, and `ceph` needs its admin key: run `ceph` on one of that \
@@ -104,12 +104,21 @@ advice! {
         "To reach the external cluster, `rbd` needs the options `{options}`";
     ChooseCluster Anytime
         "The guest has disks in several clusters: run `ceph` on a node of the one in question";
+    CheckSlowMonitors Anytime
+        "Check whether the monitors keep their quorum (`ceph daemon mon.ID mon_status` on a \
+            monitor's node), and whether their disks are slow";
     // By the result of connecting to a monitor's address.
     MonitorNotListening { addresses } Anytime
-        "Connections to {addresses} are refused: start the monitor there (`systemctl start \
-            ceph-mon.target`), or check whether a firewall rejects them. If the monitor does not \
-            start, its log says why (`journalctl -u ceph-mon@ID`, and ceph-mon.ID.log in \
-            /var/log/ceph): its address may have changed, or its disk may be full";
+        "Connections to {addresses} are refused: start the monitor there (`systemctl reset-failed \
+            'ceph*'`, then `systemctl start ceph-mon.target`), or check whether a firewall rejects \
+            them. If the monitor does not start, its log says why (`journalctl -u ceph-mon@ID`, \
+            and ceph-mon.ID.log in /var/log/ceph): its address may have changed, or its disk may \
+            be full";
+    ExternalMonitorNotListening { addresses } Anytime
+        "Connections to {addresses} are refused: start the monitor there, with the tools that \
+            manage the external cluster, or check whether a firewall rejects them. If the monitor \
+            does not start, its log says why: its address may have changed, or its disk may be \
+            full";
     MonitorWithoutRoute { addresses } Anytime
         "There is no route to {addresses}: check whether that host is on, and the network to it";
     MonitorOutOfReach { addresses } Anytime
@@ -118,6 +127,26 @@ advice! {
     MonitorHangs { addresses } Anytime
         "Connections to {addresses} are accepted, but nothing is sent: check that monitor's log \
             and disk";
+    // By who manages the cluster's daemons.
+    StartOsds Anytime
+        "Start the OSDs that are down: on their hosts, run `systemctl reset-failed 'ceph*'`, then \
+            `systemctl start ceph-osd.target`. If an OSD was not activated at boot, `ceph-volume \
+            lvm activate --all` starts it. If one does not start, its log says why (`journalctl \
+            -u ceph-osd@ID`)";
+    StartExternalOsds Anytime
+        "Start the OSDs that are down, with the tools that manage the external cluster. If one \
+            does not start, its log says why";
+    RestartOsd { number } JustChecked
+        "restart it on its host: `systemctl reset-failed ceph-osd@{number}`, then `systemctl \
+            restart ceph-osd@{number}`";
+    RestartExternalOsd JustChecked
+        "restart it with the tools that manage the external cluster";
+    // For placement groups whose current data is on no OSD of the cluster.
+    RecoverGroups Anytime
+        "To recover the data, export each group from such a disk with `ceph-objectstore-tool`, and \
+            import it into the first OSD that `ceph pg map ID` names, while that OSD is stopped. \
+            Never run `ceph osd force-create-pg` or `ceph osd lost` before that: both give up the \
+            data. Only if those disks cannot be read, restore the guest from a backup";
     // For a cluster without any OSD.
     MonitorsPerhapsNew Anytime
         "Do not wipe any disk, and do not create OSDs or pools. If this cluster has had OSDs, its \

@@ -250,7 +250,7 @@ codes! { findings {
             cluster's `fsid`"
         Anytime
         "set `fsid` in the file's [global] section to the ID that `ceph fsid` prints";
-    MonitorsNotNamed "monitors-not-named" Blocker was ClusterAuthFailed
+    MonitorsNotNamed "monitors-not-named" Blocker/Warning was ClusterAuthFailed
         "none of the cluster's monitors is configured, so QEMU and rbd cannot connect"
         Anytime
         "Set `mon_host` in the [global] section of the storage's ceph.conf. For an external \
@@ -262,7 +262,7 @@ codes! { findings {
         Anytime
         "correct the name, add it to /etc/hosts or to DNS, or configure the monitors by their \
             addresses";
-    MonhostDropped "monhost-dropped" Warning
+    MonhostDropped "monhost-dropped" Warning {MayExplain}
         "Proxmox VE ignores the storage's `monhost` line and uses this node's own cluster instead"
         MadeSure
         "Make sure that the storage's images are in the cluster that this line names, because \
@@ -279,17 +279,16 @@ codes! { findings {
         "too few of the cluster's monitors answer: without a majority, the cluster does not serve \
             any client"
         Anytime
-        "Start the missing monitors (`systemctl start ceph-mon.target` on their nodes), or repair \
-            the network to them; `check` shows the error for each monitor";
+        "Start the missing monitors, or repair the network to them; `check` shows the error for \
+            each monitor, and the commands that start it";
     OsdsSilent "osds-silent" Blocker {AwaitsCluster MayAnswerLater}
         was ClusterUnreachable
         "the cluster's monitors answer, but some or all of its OSDs do not, so the image cannot \
             be read"
         Anytime
-        "Start the OSDs that are down (`systemctl start ceph-osd.target` on their hosts). If one \
-            does not start, its log says why (`journalctl -u ceph-osd@ID`). If they are running \
-            already, check the network between them (`cluster_network`). A start that is still \
-            waiting continues once they are up";
+        "Start the OSDs that are down; `check` names them, and the commands that start them. If \
+            they are running already, check the network between them (`cluster_network`), and the \
+            clocks of their hosts";
     MonitorForwarded "monitor-forwarded" Blocker/Unknown was ClusterUnreachable
         "the configured monitor addresses lead to daemons that use other addresses (port \
             forwarding or NAT), so Ceph closes every connection"
@@ -843,8 +842,7 @@ codes! { findings {
         "the kernel log shows failed reads or writes of a mapped disk: the guest has seen I/O \
             errors, unless it pauses at them"
         "no read or write has failed for five minutes, or the device is gone"
-        "check the guest's file systems; `rbd-preflight check VMID` and `ceph health detail` show \
-            the cause";
+        "check the guest's file systems; `rbd-preflight check VMID` shows the cause";
     WatchLost "watch-lost" Warning
         "98888560600746bbb3b2e32eefa6676e"
         "disk is not safe from a second writer"
@@ -859,7 +857,7 @@ codes! { findings {
         "a Ceph cluster that holds disks of running guests does not answer: their reads and writes \
             may hang"
         "the cluster answers again, or no guest that runs here has a disk in it"
-        "check the monitors, the OSDs and the network to them, with `ceph -s` on another node";
+        "check the monitors, the OSDs and the network to them, with `ceph -s` on a monitor's node";
     PveUnreadable "pve-unreadable" Warning
         "2304179d285b48138f91ada052e8330a"
         "Proxmox VE's files cannot be read"

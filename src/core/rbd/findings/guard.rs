@@ -92,7 +92,7 @@ pub fn only_if(conditions: &[String], steps: &[String], otherwise: &str) -> Stri
 /// Returns one line that runs the steps only if the image is still the same and no client has it
 /// open.
 pub fn while_closed(target: &Target, steps: &[String]) -> String {
-    let status = target.rbd(&["status", &target.spec.image]).display();
+    let status = target.rbd("status", &[&target.spec.image]).display();
     let is_closed = format!("{status} | grep -qx 'Watchers: none'");
     let conditions: Vec<String> = has_same_id(target).into_iter().chain([is_closed]).collect();
     only_if(&conditions, steps, "the image is in use, was replaced, or cannot be read")
@@ -102,7 +102,7 @@ pub fn while_closed(target: &Target, steps: &[String]) -> String {
 /// or the image has none (format 1).
 pub fn has_same_id(target: &Target) -> Option<String> {
     let id = target.id.as_ref().filter(|id| !id.is_empty())?;
-    let info = target.rbd(&["info", &target.spec.image]).display();
+    let info = target.rbd("info", &[&target.spec.image]).display();
     Some(format!("{info} | grep -qwF {}", quoted(format!("id: {id}"))))
 }
 

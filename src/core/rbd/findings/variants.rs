@@ -195,6 +195,9 @@ variants! {
     }
     ImageUnreadable {
         UnreadImage { advice } Anytime remedy "{advice}";
+        NameSplitByQemu Anytime
+            remedy "Only machine versions before 10.0 accept such a name, and `rbd` does not. Put \
+                a namespace into the storage's `namespace`, and use a clone instead of a snapshot";
     }
     FactsIncomplete {
         UnreadFacts { advice } Anytime remedy "{advice}";
@@ -820,23 +823,26 @@ variants! {
         ImagesAnswer Anytime as Warning
             summary "placement groups with the guest's data are inactive, and reads and writes in \
                 them wait until they are active again";
-        GroupsOfOsdsDown Anytime
-            remedy "Start the OSDs that are down (`systemctl start ceph-osd.target` on their \
-                hosts). If one does not start, its log says why (`journalctl -u ceph-osd@ID`). Do \
-                not mark an OSD as lost, and do not wipe one: it may have the only copy of the \
-                data";
+        GroupsOfOsdsDown { start } Anytime
+            remedy "{start}. Do not mark an OSD as lost, and do not wipe one: it may have the only \
+                copy of the data";
         GroupsPerhapsOnRemovedOsds { advice } MadeSure
             remedy "Do not wipe the disks of the OSDs that were removed: they may have the only \
                 copy of the data. {advice}";
-        GroupsLost Anytime
+        GroupsLost { recovery } Anytime
             summary "no OSD of the cluster has the current data of some placement groups, so the \
                 guest's data in them cannot be read or written"
             remedy "Do not wipe or reuse the disks of OSDs that were removed or replaced: they may \
-                have the only copy of the data. Export each group from such a disk with \
-                `ceph-objectstore-tool`, and import it into the first OSD that `ceph pg map ID` \
-                names, while that OSD is stopped. \
-                Never run `ceph osd force-create-pg` or `ceph osd lost` before that: both give up \
-                the data. If those disks cannot be read, restore the guest from a backup";
+                have the only copy of the data. If OSDs have just started, check again in a \
+                minute. {recovery}";
+        // The manager's states of the groups may be older than the monitors' map of the OSDs.
+        GroupsNotBackYet { recovery } Anytime
+            summary "all OSDs are up, but placement groups of the image's pool are not reported \
+                as active"
+            remedy "Check again in a minute: after OSDs have started, Ceph takes a moment to \
+                report their groups. If these groups stay `down` or `incomplete`, their current \
+                data may be on the old disk of an OSD that was rebuilt, so do not wipe or reuse \
+                such a disk. {recovery}";
         GroupsNotFound Anytime
             summary "no OSD reports some placement groups with the guest's data"
             remedy "If an OSD was removed or replaced, do not wipe its disk: it may have the only \
@@ -904,10 +910,26 @@ variants! {
                 again in a minute";
     }
     OsdsSilent {
-        ObjectUnfound { until } Anytime by Wait
+        OsdsDown { how_many, start } Anytime by Wait
+            summary "{how_many} down, so the image cannot be read"
+            remedy "{start}. If they are running already, check the network between them \
+                (`cluster_network`), and the clocks of their hosts. A start that is still waiting \
+                continues once they are up";
+        MonitorsTimeOut { advice } Anytime by Wait
+            summary "the monitors let this node connect, but requests to them and to the image \
+                time out"
+            remedy "Compare the clocks of the monitors' nodes (`date` on each): a monitor whose \
+                clock is far off keeps the other monitors and the OSDs from working. If the clocks \
+                agree: {advice}";
+        ClocksApart { skew, advice } Anytime
+            summary "the monitors' clocks differ by {skew}, and the image cannot be read"
+            remedy "Compare the clocks of the cluster's nodes (`date` on each), and correct those \
+                that are wrong: monitors and OSDs do not work together until they agree. If the \
+                problem remains: {advice}";
+        ObjectUnfound { until, start } Anytime by Wait
             summary "an object that the image needs is missing until {until}"
-            remedy "Start what is down (`systemctl start ceph-osd.target` on the OSD's host). \
-                Never run `mark_unfound_lost` before that: it gives up what was last written there";
+            remedy "{start}. Never run `mark_unfound_lost` before that: it gives up what was last \
+                written there";
         // The disk of an OSD that was removed may still be in a drawer.
         ObjectUnfoundAllUp { group } MadeSure by Wait
             summary "Ceph does not find the newest copy of an object that the image needs, \
@@ -920,17 +942,16 @@ variants! {
                 import). Never run `mark_unfound_lost` before that: it gives up what was last \
                 written there";
         // An hour later it may be healthy, and another one dead.
-        WaitsForOsd { osd, number } JustChecked by Wait
+        WaitsForOsd { osd, number, restart } JustChecked by Wait
             summary "the image is waiting for {osd}, which does not answer"
             remedy "Check the disk and the log of osd.{number}. If `ceph osd ok-to-stop {number}` \
-                says that it can be stopped, restart it on its host: `systemctl restart \
-                ceph-osd@{number}`";
-        OsdOutOfReach { osd, number } MadeSure by Wait
+                says that it can be stopped, {restart}";
+        OsdOutOfReach { osd, number, status } MadeSure by Wait
             summary "the image needs {osd}, which is marked up but does not answer this node"
-            remedy "Find out on its host whether osd.{number} is running (`systemctl status \
-                ceph-osd@{number}`). If it is, check the firewall and the route from this node, \
-                and do not mark it down. If it is not, or the host is off, start it, or let the \
-                other OSDs take over: `ceph osd down {number}`";
+            remedy "Find out on its host whether osd.{number} is running{status}. If it is, check \
+                the firewall and the route from this node, and do not mark it down. If it is not, \
+                or the host is off, start it, or let the other OSDs take over: `ceph osd down \
+                {number}`";
         NoOsdSilent Anytime by Wait
             summary "the image does not answer, although its OSDs accept connections; it is not \
                 known which of them is at fault"

@@ -1,0 +1,197 @@
+//! What people read first in an outage: `check --survey` on the golden cases.
+
+use crate::cases::{base, cases};
+use serde_json::{Value, json};
+use std::process::Command;
+
+fn survey_of(name: &str) -> Value {
+    let case = cases().into_iter().find(|case| case.name == name).unwrap();
+    json!(case.survey(&base()))
+}
+
+fn check(survey: &Value, options: &[&str]) -> String {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("survey.json");
+    std::fs::write(&file, survey.to_string()).unwrap();
+    let own = env!("CARGO_BIN_EXE_rbd-preflight").to_owned();
+    let mut command = Command::new(std::env::var("RBD_PREFLIGHT_PROGRAM").unwrap_or(own));
+    let output = command.args(["check", "--survey"]).arg(file).args(options).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn told(name: &str) -> String {
+    check(&survey_of(name), &[])
+}
+
+fn first_line(name: &str) -> String {
+    told(name).lines().next().unwrap().to_owned()
+}
+
+const ALL_DOWN: &str = "osds-silent-since-all-are-down-and-their-groups-inactive";
+
+#[test]
+fn the_cause_comes_before_its_consequences() {
+    for (case, ending) in [
+        (ALL_DOWN, "3 of 3 OSDs are down, so the image cannot be read"),
+        ("ha-error-since-an-image-is-missing", "does not exist in its pool (and 1 more)"),
+        ("monhost-dropped-so-an-image-is-missing", "uses this node's own cluster instead"),
+        ("storage-unknown-since-its-line-is-not-read", "storages depends on"),
+    ] {
+        assert!(first_line(case).ends_with(ending), "{}", told(case));
+    }
+    let text = told(ALL_DOWN);
+    for once in ["Start the OSDs", "Do not mark an OSD as lost", "ceph osd tree"] {
+        assert_eq!(text.matches(once).count(), 1, "{once}: {text}");
+    }
+    let report: Value = serde_json::from_str(&check(&survey_of(ALL_DOWN), &["--json"])).unwrap();
+    let codes = report["findings"].as_array().unwrap().iter().map(|finding| &finding["code"]);
+    assert_eq!(
+        Vec::from_iter(codes),
+        ["osds-silent", "placement-groups-inactive", "cluster-health"]
+    );
+}
+
+#[test]
+fn advice_to_keep_the_disks_of_removed_osds_stays_first() {
+    let mut survey = survey_of(ALL_DOWN);
+    let cluster = &mut survey["clusters"][0]["known"];
+    cluster["osds"]["known"]["removed"] = json!(["osd.3"]);
+    cluster["inactive_pools"]["known"][0]["cause"] = json!("incomplete");
+    let text = check(&survey, &[]);
+    let first_step = text.lines().find(|line| line.contains("to do:")).unwrap();
+    assert!(first_step.contains("Do not wipe the disks"), "{text}");
+}
+
+#[test]
+fn monitors_that_time_out_are_not_said_to_answer() {
+    let text = told("osds-silent-since-the-monitors-time-out");
+    assert!(!text.contains("monitors answer") && text.contains("Compare the clocks"), "{text}");
+}
+
+#[test]
+fn only_a_large_clock_skew_is_blamed() {
+    let mut survey = survey_of("osds-silent-since-the-clocks-differ");
+    let text = check(&survey, &[]);
+    assert!(text.lines().next().unwrap().contains("clocks differ by 3 h"), "{text}");
+    assert!(text.contains("MON_CLOCK_SKEW"), "{text}");
+    for (seconds, is_blamed) in [(4, false), (5, true)] {
+        survey["clusters"][0]["known"]["clock_skew"]["seconds"] = json!(seconds);
+        assert_eq!(check(&survey, &[]).contains("clocks differ"), is_blamed, "{seconds} s");
+    }
+}
+
+#[test]
+fn a_loss_is_only_claimed_if_an_osd_was_removed() {
+    let lost = "no OSD of the cluster has the current data";
+    assert!(first_line("placement-groups-inactive-since-their-osd-was-purged").contains(lost));
+    let text = told("placement-groups-inactive-although-all-osds-are-up");
+    assert!(!text.contains(lost) && text.contains("to do:  Check again in a minute"), "{text}");
+    assert!(text.contains("was rebuilt") && text.contains("ceph-objectstore-tool"), "{text}");
+}
+
+#[test]
+fn a_failed_unit_is_reset_before_it_is_started_and_no_external_one_is_assumed() {
+    let mut with_units = 0;
+    for case in cases() {
+        let mut survey = json!(case.survey(&base()));
+        let golden = format!("{}/tests/golden/{}.txt", env!("CARGO_MANIFEST_DIR"), case.name);
+        if !std::fs::read_to_string(golden).unwrap().contains("systemctl") {
+            continue;
+        }
+        for line in check(&survey, &[]).lines() {
+            assert!(!line.contains("restart ceph") || !line.contains(".target"), "{line}");
+            if let Some(start) = line.find("start ceph-") {
+                assert!(line[..start].contains("systemctl reset-failed"), "{line}");
+                with_units += 1;
+            }
+        }
+        for storage in survey["storages"].as_object_mut().unwrap().values_mut() {
+            storage["section"]["monhost"] = json!("127.0.0.9");
+            storage["connection"]["mon_host"] = json!("127.0.0.9");
+        }
+        let external = check(&survey, &[]);
+        for unit in ["ceph-osd", "ceph-mon@", "ceph-mon.target", "ceph-volume"] {
+            assert!(!external.contains(unit), "{}: {external}", case.name);
+        }
+    }
+    assert!(with_units >= 3, "{with_units}");
+}
+
+#[test]
+fn every_command_for_the_own_cluster_names_its_conf_if_the_node_has_no_default() {
+    for case in cases() {
+        let mut survey = case.survey(&base());
+        if survey.storages.values().any(|storage| storage.section.monhost.is_some()) {
+            continue;
+        }
+        for storage in survey.storages.values_mut() {
+            storage.connection.needs_conf_option = true;
+            storage.reached_by_default = false;
+        }
+        for finding in rbd_preflight::diagnose::diagnose(&survey, &case.policy(&survey)) {
+            let in_text = finding.remedy.text.split('`').skip(1).step_by(2).map(str::to_owned);
+            for line in finding.remedy.commands.iter().map(ToString::to_string).chain(in_text) {
+                let needs_no_cluster = ["ceph daemon", "rbd unmap", "rbd device", "rbd --version"]
+                    .map(|it| line.starts_with(it));
+                if (line.starts_with("ceph ") || line.starts_with("rbd "))
+                    && needs_no_cluster == [false; 4]
+                {
+                    assert!(line.contains(" -c /etc/pve/ceph.conf "), "{}: {line}", case.name);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn long_lists_are_a_count_and_the_first_few_unless_all_is_asked_for() {
+    let mut osds = survey_of(ALL_DOWN);
+    let down = Vec::from_iter((0..299).map(|number| format!("osd.{number} on pve{}", number / 10)));
+    osds["clusters"][0]["known"]["osds"]["known"] = json!({ "all": 300, "down": down });
+
+    let mut devices = survey_of("node-client-blocklisted");
+    let first = devices["node"]["kernel"]["mappings"]["known"][0].clone();
+    let users = devices["node"]["mapping_users"][first["id"].to_string()].clone();
+    for id in 10..22 {
+        let mut mapping = first.clone();
+        mapping["id"] = json!(id);
+        mapping["image"] = json!(format!("vm-{id}00-disk-0"));
+        devices["node"]["kernel"]["mappings"]["known"].as_array_mut().unwrap().push(mapping);
+        devices["node"]["mapping_users"][id.to_string()] = users.clone();
+        devices["node"]["mapping_users"][id.to_string()]["guests"] =
+            json!({ format!("{id}00"): { "known": true } });
+    }
+
+    for (survey, count, last) in
+        [(osds, "and 295 more", "osd.298"), (devices, "13 devices", "rbd21")]
+    {
+        let text = check(&survey, &[]);
+        assert!(text.contains(count) && !text.contains(last), "{text}");
+        assert!(text.lines().all(|line| line.len() < 500), "{text}");
+        for option in ["--verbose", "--json"] {
+            assert!(check(&survey, &[option]).contains(last), "{option}");
+        }
+    }
+}
+
+#[test]
+fn the_disks_of_a_failed_import_are_half_copied() {
+    let text = told("guest-locked-by-an-import");
+    assert!(text.contains("half copied") && text.contains("import it again"), "{text}");
+}
+
+#[test]
+fn no_name_reaches_the_terminal_with_its_control_characters() {
+    let name = "vms\u{1b}[31m\u{1b}]0;title\u{7}";
+    for case in
+        ["placement-groups-inactive-since-there-is-one-host", "object-map-invalid", ALL_DOWN]
+    {
+        let survey = survey_of(case).to_string().replace("\"vms\"", &json!(name).to_string());
+        let survey: Value = serde_json::from_str(&survey).unwrap();
+        let text = check(&survey, &["--verbose"]);
+        assert!(text.contains("vms\\u{1b}[31m"), "{text}");
+        assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{text:?}");
+        let report: Value = serde_json::from_str(&check(&survey, &["--json"])).unwrap();
+        assert_eq!(report["disks"][0]["pool"], name);
+    }
+}
