@@ -3,9 +3,8 @@
 //! With `-blockdev`, Proxmox VE gives QEMU port 3300 for each monitor that `monhost` names without
 //! a port (`PVE::Storage::RBDPlugin::qemu_blockdev_options`). `rbd` and this tool try 6789 too.
 
-use crate::facts::ceph::conf::settings;
+use crate::facts::ceph::conf::{DEFAULT_CONF, settings};
 use crate::facts::ceph::mon_reachability::{PORT_V1, PORT_V2};
-use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::perl::split_list;
 use crate::facts::pve::qemu::QemuPorts;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
@@ -20,12 +19,8 @@ pub fn add_qemu_ports(root: &Root, surveys: &mut [Survey]) {
     let installed = LazyCell::new(|| qemu::installed(root));
     for Survey { guest, storages, disks, clusters, .. } in surveys {
         for (id, storage) in storages {
-            let is_opened = |disk: &DiskFacts| {
-                disk.disk.storage == *id
-                    && disk.disk.access == RbdDriver::Librbd
-                    && disk.disk.is_needed_at_start()
-                    && !disk.is_dropped()
-            };
+            let is_opened =
+                |disk: &DiskFacts| disk.disk.storage == *id && disk.disk.is_librbd_drive();
             let cluster = clusters.get(storage.cluster).and_then(|cluster| cluster.known());
             let only = cluster.and_then(|cluster| cluster.only_protocol.found());
             if only.is_none_or(|only| only != "v1") || !disks.iter().any(is_opened) {
@@ -54,7 +49,7 @@ fn with_msgr1(monhost: &str) -> Option<String> {
 
 /// Whether the storage's ceph.conf overrides the monitors in `monhost`.
 fn is_overridden(storage: &StorageFacts) -> bool {
-    let path = storage.connection.conf.as_deref().unwrap_or("/etc/ceph/ceph.conf");
+    let path = storage.connection.conf.as_deref().unwrap_or(DEFAULT_CONF);
     let text = read_config_text(path).unwrap_or_default();
     !settings(&text, "mon_host_override").is_empty()
 }

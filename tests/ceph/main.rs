@@ -60,6 +60,7 @@ mod rollback;
 mod running;
 mod sequences;
 mod start;
+mod storage_key;
 mod twins;
 mod two_clusters;
 mod undo;

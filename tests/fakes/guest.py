@@ -3,6 +3,7 @@
 import hashlib
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import time
 import uuid
 
 import pve
+import qemu
 from pve import Died
 
 
@@ -140,13 +142,15 @@ class Tool:
             if early:
                 self.activate(vmid)
             pve.check_cicustom(conf, vmid)
+            if qemu.is_real():
+                qemu.write_cloudinit(conf)
             storages = pve.storages()
             pve.exec_hookscript(conf, vmid, "pre-start", stop_on_error=True)
             if not early:
                 pve.check_storages_enabled(conf, storages)
                 pve.activate_isos(conf)
                 self.activate(vmid)
-            self.launch(vmid)
+            self.launch(vmid, conf)
             # A resume from hibernation ends the lock.
             if conf.get("lock") == "suspended":
                 self.unlock(vmid)
@@ -177,10 +181,16 @@ class Tool:
                 print(printed, end="", flush=True)
             raise Died((words if dies else message).strip())
 
-    def launch(self, vmid):
-        """Runs ROOT/fakes.qemu/VMID, which starts a real QEMU, or else a process that sleeps."""
-        if os.path.exists(qemu := pve.at(f"/fakes.qemu/{vmid}")):
-            if code := subprocess.run([qemu], check=False).returncode:
+    def showcmd(self, vmid: int) -> None:
+        print(shlex.join(["/usr/bin/kvm", "-id", str(vmid), *qemu.disk_options(self.load(vmid)[1])]))
+
+    def launch(self, vmid: int, conf: dict[str, str]) -> None:
+        """Runs a real QEMU, ROOT/fakes.qemu/VMID if that starts one, or else a process that sleeps."""
+        if qemu.is_real():
+            qemu.start(vmid, conf)
+            return
+        if os.path.exists(script := pve.at(f"/fakes.qemu/{vmid}")):
+            if code := subprocess.run([script], check=False).returncode:
                 raise Died(f"start failed: QEMU exited with code {code}")
             pve.link_process(self.pid(vmid))
             return
@@ -259,7 +269,7 @@ class Tool:
         command, vmid, rest = arguments[0], int(arguments[1]), arguments[2:]
         if command == "set":
             self.set(vmid, rest)
-        elif command in ("config", "status", "start", "stop", "destroy", "unlock", "unmount") and not rest:
+        elif command in ("config", "status", "start", "stop", "destroy", "unlock", "unmount", "showcmd") and not rest:
             getattr(self, command)(vmid)
         elif command in ("snapshot", "rollback") and len(rest) == 1:
             getattr(self, command)(vmid, rest[0])

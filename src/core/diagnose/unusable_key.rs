@@ -29,7 +29,9 @@ pub fn failure_of_key<'a>(survey: &'a Survey, storage: &StorageFacts) -> Option<
         return None;
     }
     let cause = attempt("", storage, &storage.section.id, failure).why().code;
-    if OF_KEYRING.contains(&cause) { Some(failure) } else { None }
+    // Without a keyring QEMU is another user, whose section of ceph.conf may name the monitors.
+    let is_of_user = cause == Code::MonitorsNotNamed && storage.connection.keyring.is_none();
+    if OF_KEYRING.contains(&cause) || is_of_user { Some(failure) } else { None }
 }
 
 /// Returns QEMU's connection for a storage, if that is the only one that the guest's start makes.

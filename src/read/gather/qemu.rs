@@ -39,9 +39,7 @@ fn add_keyrings(root: &Root, surveys: &mut [Survey], limit: Duration) {
     for survey in surveys {
         let Survey { guest, storages, disks, clusters, .. } = survey;
         let opened = |id: &str| {
-            disks
-                .iter()
-                .any(|disk| disk.disk.storage == id && disk.disk.access == RbdDriver::Librbd)
+            disks.iter().any(|disk| disk.disk.storage == id && disk.disk.is_librbd_drive())
         };
         let by_blockdev = || qemu::by_blockdev(guest, &installed);
         for (_, storage) in storages.iter_mut().filter(|(id, _)| opened(id)) {

@@ -10,7 +10,7 @@ use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::ceph::qemu_keyring::SecondKey;
 use crate::facts::pve::connection::Connection;
-use crate::facts::pve::guest::{Disk, Guest, RbdDriver};
+use crate::facts::pve::guest::{Disk, Guest};
 use crate::facts::pve::our_snippet::{innermost, ours};
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::Survey;
@@ -305,7 +305,7 @@ fn look_for_qemus_keys(
         let Some(connection) = &storage.connection else { continue };
         let opened = |guest: &&Guest| {
             let mut disks = guest.disks.iter();
-            disks.any(|disk| disk.storage == storage.section.id && disk.access == RbdDriver::Librbd)
+            disks.any(|disk| disk.storage == storage.section.id && disk.is_librbd_drive())
         };
         let read = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
         // A single guest that is started without a keyring option is enough.

@@ -189,3 +189,29 @@ fn no_disk_is_called_dead_because_qemu_was_not_asked() {
     node.vm(vm.vmid, &edited);
     assert_eq!(alarms(&node.check(vm.vmid)), ["disk-dropped"]);
 }
+
+/// A backup puts a filter on top of the drive, and QEMU opens that filter for writing.
+#[test]
+fn a_backup_makes_no_writer_of_a_reader_and_no_reader_of_a_writer() {
+    for (open, rest, is_reader) in [
+        (Open::ReadOnly, ",ro=1", true),
+        (Open::ReadOnlyNode, ",ro=1", true),
+        (Open::Overlay, ",snapshot=1\nmachine: pc-i440fx-9.2", true),
+        // Its config was edited after the start.
+        (Open::Idle, ",ro=1", false),
+    ] {
+        let (node, image) = node_with_image(DEFAULT);
+        let mut other = Vm::new(&node, &image, rest);
+        other.run_qemu(open);
+        let job = json!({ "job-id": "j", "device": "drive-scsi0", "sync": "none", "format": "qcow2",
+            "target": node.path("/backup.qcow2") });
+        other.ask("drive-backup", &job);
+        assert!(succeed(other.tool("ask").arg("query-block")).contains("copy-before-write"));
+        let vm = Vm::new(&node, &image, "");
+        if is_reader {
+            vm.start(Open::Writing);
+        } else {
+            vm.assert_refused("in-use-elsewhere");
+        }
+    }
+}
