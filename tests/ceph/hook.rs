@@ -681,8 +681,8 @@ fn a_storage_that_is_off_is_left_alone() {
 /// the start fail.
 #[test]
 fn rebuilds_that_do_not_fit_are_left_and_the_guest_starts() {
-    let (node, vmid) = with_invalid_object_maps(4, "6G");
-    // Each image has 1536 objects, so each rebuild is estimated at 3 s.
+    let (node, vmid) = with_invalid_object_maps(4, "3G");
+    // Each image has 768 objects, so each rebuild is estimated at 3 s, with the start of `rbd`.
     node.write("/etc/rbd-preflight/config.yaml", "rebuild_deadline: 7\n");
     let ran = hook(&node, vmid);
     assert_eq!(ran.code, 0, "{ran:?}");

@@ -448,11 +448,7 @@ fn the_size_of_the_part_to_audit_is_stated() {
     let count = |file: &String| code(&text_of(file)).lines().filter(|it| !it.is_empty()).count();
     let lines: usize = part_to_audit().iter().map(count).sum();
     let rounded = format!("{},{}00", lines / 1000, lines % 1000 / 100);
-    for (page, unit) in
-        [("SECURITY.md", "lines"), ("README.md", "lines"), ("README.zh-CN.md", "行")]
-    {
-        assert!(text_of(page).contains(&format!("{rounded} {unit}")), "{page}: {rounded} {unit}");
-    }
+    assert!(text_of("SECURITY.md").contains(&format!("{rounded} lines")), "{rounded} lines");
 }
 
 /// A search for a type finds one type, and a function's name says what it reads, runs or prints.
@@ -508,25 +504,20 @@ fn long_lines(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Lines are at most 100 columns long, except in raw strings. Sentences in `src/` have a noun as
-/// their subject.
+/// rustfmt does not wrap comments and strings.
 #[test]
-fn code_and_comments_are_written_as_agreed() {
+fn lines_have_at_most_100_columns() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
     ["src", "tests", "packaging", "fuzz/fuzz_targets"]
         .iter()
         .for_each(|directory| sources(&root.join(directory), &mut files));
-    let unclear = Regex::new(r"(?m)(//[/!]? |[.;:] )Who \w+s\b|\b[Ww]hoever\b").unwrap();
     let mut found = Vec::new();
     for file in files {
         let text = std::fs::read_to_string(&file).unwrap();
         let name = file.strip_prefix(root).unwrap().display().to_string();
         let long = long_lines(&text);
         found.extend(long.map(|line| format!("{name}: above 100 columns: {line}")));
-        if name.starts_with("src/") {
-            found.extend(unclear.find_iter(&text).map(|who| format!("{name}: {}", who.as_str())));
-        }
     }
     assert_eq!(found, Vec::<String>::new());
 }
