@@ -21,7 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The time spent, before a change, on images that the owner has not locked.
+/// The time spent, before a change, on images that the owner has not locked. For a kernel client,
+/// reads that have begun by then still finish.
 const UNLOCKED_SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
 /// The images that are searched for a lock's owner.
@@ -39,6 +40,8 @@ struct OwnerQuery<'a> {
     limit: Duration,
     /// The part of that time which images without a lock may take.
     others: Duration,
+    /// As in [`Search`].
+    finishes_others: bool,
 }
 
 /// Searches for lock owners whose liveness is otherwise unknown, for at most `limit`. `changes`
@@ -53,12 +56,28 @@ pub fn add_lock_owners(
 ) {
     let others = if changes { UNLOCKED_SEARCH_LIMIT } else { Duration::ZERO };
     add_owner_looks(root, surveys, |surveys, fsid, scope, clients| {
-        let query = OwnerQuery { fsid, clients, limit, others };
+        let finishes_others = may_have_kernel_client(surveys, fsid, clients);
+        let query = OwnerQuery { fsid, clients, limit, others, finishes_others };
         match scope {
             SearchScope::OwnImages => ClusterWatches::of_own_images(root, surveys, &query),
             SearchScope::Cluster => ClusterWatches::of(root, config, fsids, surveys, &query),
         }
     });
+}
+
+/// Whether one of these owners is not known to be a librbd client. Fencing a kernel client cuts off
+/// every disk of its node, so each sign of life is worth waiting for. QEMU has one librbd client
+/// for each disk, and a slow node must not delay its next start for the sake of other images.
+fn may_have_kernel_client(surveys: &[Survey], fsid: &str, clients: &[u64]) -> bool {
+    for survey in surveys {
+        for disk in disks_needing_owner_search(survey) {
+            let Some(owner) = SilentOwner::of(survey, disk) else { continue };
+            if owner.fsid == fsid && clients.contains(&owner.client) && !owner.is_librbd {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// Does the same with a custom `search`, which receives a cluster's fsid, the scope, and the client
@@ -131,6 +150,7 @@ struct SilentOwner {
     /// 4127 of `client.4127`.
     client: u64,
     address: String,
+    is_librbd: bool,
 }
 
 impl SilentOwner {
@@ -144,7 +164,8 @@ impl SilentOwner {
         } else {
             SearchScope::Cluster
         };
-        Some(Self { fsid, scope, client, address: owner.address.clone() })
+        let is_librbd = owner.watch().is_some() && !owner.is_kernel_client();
+        Some(Self { fsid, scope, client, address: owner.address.clone(), is_librbd })
     }
 }
 
@@ -222,6 +243,7 @@ impl ClusterWatches {
                     known: BTreeSet::from([spec]),
                     clients: clients.to_vec(),
                     others: Duration::ZERO,
+                    finishes_others: false,
                 };
                 let left = until.saturating_duration_since(Instant::now());
                 let mut unsearched = UnsearchedPools::from([(pool_of(&storage.section), None)]);
@@ -243,7 +265,7 @@ impl ClusterWatches {
         surveys: &[Survey],
         query: &OwnerQuery<'_>,
     ) -> Self {
-        let &OwnerQuery { fsid, clients, limit, others } = query;
+        let &OwnerQuery { fsid, clients, limit, others, finishes_others } = query;
         let mut seen = Self::of_surveys(surveys, fsid);
         let known: BTreeSet<Spec> = seen.images.keys().cloned().collect();
         let Some(node) = surveys.first().map(|survey| survey.node.name.as_str()) else {
@@ -277,7 +299,15 @@ impl ClusterWatches {
             let known = known.clone();
             let clients = clients.to_vec();
             let others = others.min(left / 2);
-            let search = Search { pools, everywhere, images: Vec::new(), known, clients, others };
+            let search = Search {
+                pools,
+                everywhere,
+                images: Vec::new(),
+                known,
+                clients,
+                others,
+                finishes_others,
+            };
             if seen.ask(root, storage, fsid, &search, left, &mut unsearched) {
                 everywhere = false;
                 users.insert(&storage.username);

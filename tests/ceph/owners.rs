@@ -1,8 +1,11 @@
 //! Whether a lock's owner is alive, judged by everything that a real Ceph shows about it.
 
-use crate::common::node::{DEFAULT, Node, new_vmid};
-use crate::common::{HANG, Lab, Writer, executable, wait_until};
-use crate::repair::{TWO_IMAGES, assert_owner_is_left_alone};
+use crate::common::node::{DEFAULT, Node, PATIENT, new_vmid};
+use crate::common::{HANG, Lab, Writer, executable, succeed, wait_until};
+use crate::repair::{
+    KERNEL_COOKIE, LIBRBD_COOKIE, TWO_IMAGES, assert_owner_is_left_alone,
+    assert_owner_of_cookie_is_left_alone,
+};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -107,7 +110,7 @@ fn pools_that_a_user_may_not_read_are_read_by_other_storages_or_passed_over() {
 
 /// Has the hook wait for a lock's owner that has an image with these features open in `pool2`. Then
 /// `hide` makes that image's watchers unreadable.
-fn assert_owner_stays_alive(features: &str, hide: impl Fn(&Node)) {
+fn assert_owner_stays_alive(features: &str, cookie: &str, hide: impl Fn(&Node)) {
     let (node, vmid) = (Node::on(Lab::own(&["--watch-timeout", "5"])), new_vmid());
     let (spec, other) = (format!("rbd/vm-{vmid}-disk-0"), "pool2/other");
     node.image(&spec, DEFAULT);
@@ -116,7 +119,7 @@ fn assert_owner_stays_alive(features: &str, hide: impl Fn(&Node)) {
     node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 20\ncheck_deadline: 8\n");
     let info = node.lab.rbd_json(&["info", &spec]);
     let mut owner = Command::new("/usr/bin/python3")
-        .args(["-c", TWO_IMAGES, &node.lab.conf(), info["id"].as_str().unwrap(), other])
+        .args(["-c", TWO_IMAGES, &node.lab.conf(), info["id"].as_str().unwrap(), other, cookie])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -145,7 +148,7 @@ fn assert_owner_stays_alive(features: &str, hide: impl Fn(&Node)) {
 #[test]
 fn an_owner_stays_alive_while_the_pool_of_its_other_image_does_not_answer() {
     // The lab has one OSD.
-    assert_owner_stays_alive(DEFAULT, |node| {
+    assert_owner_stays_alive(DEFAULT, LIBRBD_COOKIE, |node| {
         node.lab.ceph(&["osd", "pool", "set", "pool2", "size", "2"]);
         node.lab.ceph(&["osd", "pool", "set", "pool2", "min_size", "2"]);
     });
@@ -154,22 +157,38 @@ fn an_owner_stays_alive_while_the_pool_of_its_other_image_does_not_answer() {
 /// The search asks for the watchers of such images only as far as it gets, and reports no failure.
 #[test]
 fn an_owner_stays_alive_while_the_search_skips_an_image_that_it_has_open_without_a_lock() {
-    assert_owner_stays_alive("layering", |node| {
+    assert_owner_stays_alive("layering", KERNEL_COOKIE, |node| {
         executable(&node.path("/bin/rados"), "#!/bin/sh\nexit 1\n");
     });
 }
 
 /// After a power cut, many hooks run at once on a busy node. If the search gave up early, the start
-/// would go on, and its QEMU would fence the owner.
+/// would go on, and its QEMU would fence the owner. Only for a kernel client does the search wait
+/// for images that the owner has not locked.
 #[test]
 fn an_owner_is_found_alive_on_a_node_where_rados_is_slow() {
-    for features in [DEFAULT, "layering"] {
+    for (features, cookie) in [(DEFAULT, LIBRBD_COOKIE), ("layering", KERNEL_COOKIE)] {
         let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
         let (spec, other) = (format!("rbd/vm-{vmid}-disk-0"), "pool2/other");
         node.image(&spec, DEFAULT);
         node.image(other, features);
         node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
         executable(&node.path("/bin/rados"), "#!/bin/sh\nsleep 6\nexec /usr/bin/rados \"$@\"\n");
-        assert_owner_is_left_alone(&node, vmid, &spec, other);
+        assert_owner_of_cookie_is_left_alone(&node, vmid, &spec, other, cookie);
     }
+}
+
+/// The stand-in for `rados` never answers, so a search that waits for it uses up the deadline.
+#[test]
+fn the_search_for_a_librbd_owner_does_not_wait_for_images_that_it_has_not_locked() {
+    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.image(&format!("rbd/vm-{}-disk-0", new_vmid()), DEFAULT);
+    let dead_owner = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/dead_owner.py");
+    let image = spec.strip_prefix("rbd/").unwrap();
+    succeed(Command::new("/usr/bin/python3").args([dead_owner, &node.lab.conf(), "qemu", image]));
+    node.write("/etc/rbd-preflight/config.yaml", PATIENT);
+    executable(&node.path("/bin/rados"), "#!/bin/sh\nexec sleep 3600\n");
+    let ran = node.run(["repair", &vmid.to_string(), "--yes", "--deadline", "120"]);
+    // A search that had failed would have left the lock alone.
+    assert_eq!(node.lab.rbd_json(&["lock", "ls", &spec]), json!([]), "{ran:?}");
 }

@@ -148,11 +148,11 @@ fn an_error_at_one_of_several_guests_hides_nothing_that_was_done_for_the_others(
 /// at startup and once for each line on its stdin.
 pub const TWO_IMAGES: &str = r#"
 import struct, sys, rados, rbd
-conf, locked, written = sys.argv[1:]
+conf, locked, written, cookie = sys.argv[1:]
 text = lambda value: struct.pack("<I", len(value)) + value
 with rados.Rados(conffile=conf, rados_id="admin") as cluster, cluster.open_ioctx("rbd") as ioctx:
     # cls_lock_lock_op: name, exclusive, cookie, tag, description, no end, no flags.
-    lock = text(b"rbd_lock") + b"\1" + text(b"auto 77") + text(b"internal") + text(b"") + bytes(9)
+    lock = text(b"rbd_lock") + b"\1" + text(cookie.encode()) + text(b"internal") + text(b"") + bytes(9)
     ioctx.execute("rbd_header." + locked, "lock", "lock", struct.pack("<BBI", 1, 1, len(lock)) + lock)
     *place, name = written.split("/")
     other = cluster.open_ioctx(place[0] if place else "rbd")
@@ -165,14 +165,29 @@ with rados.Rados(conffile=conf, rados_id="admin") as cluster, cluster.open_ioctx
                 break
 "#;
 
+/// The cookies of a lock that librbd has taken, and of one that a kernel client has taken.
+pub const LIBRBD_COOKIE: &str = "auto 77";
+pub const KERNEL_COOKIE: &str = "auto 18446462598732840961";
+
 /// Asserts that the hook and `repair` leave the lock on `spec` alone while its owner writes to
 /// `other`. Having `other` open is what shows that the owner is alive.
 pub fn assert_owner_is_left_alone(node: &Node, vmid: u32, spec: &str, other: &str) {
+    assert_owner_of_cookie_is_left_alone(node, vmid, spec, other, LIBRBD_COOKIE);
+}
+
+/// The same for an owner whose lock has this cookie.
+pub fn assert_owner_of_cookie_is_left_alone(
+    node: &Node,
+    vmid: u32,
+    spec: &str,
+    other: &str,
+    cookie: &str,
+) {
     node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 3\n");
     let info = node.lab.rbd_json(&["info", spec]);
     let mut owner = Command::new("/usr/bin/python3")
         .args(["-c", TWO_IMAGES])
-        .args([&node.lab.conf(), info["id"].as_str().unwrap(), other])
+        .args([&node.lab.conf(), info["id"].as_str().unwrap(), other, cookie])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -181,7 +196,7 @@ pub fn assert_owner_is_left_alone(node: &Node, vmid: u32, spec: &str, other: &st
         (owner.stdin.take().unwrap(), BufReader::new(owner.stdout.take().unwrap()).lines());
     assert_eq!(from.next().unwrap().unwrap(), "written");
     let lock = node.lab.rbd_json(&["lock", "ls", spec]);
-    assert_eq!(lock[0]["id"], "auto 77", "{lock}");
+    assert_eq!(lock[0]["id"], cookie, "{lock}");
 
     let hook = node.run(["hook", &vmid.to_string(), "pre-start"]);
     assert!(hook.code == 4 && hook.stderr.contains("lock-owner-alive"), "{hook:?}");

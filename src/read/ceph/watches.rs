@@ -68,6 +68,9 @@ pub struct Search {
     /// How long to keep beginning reads of images that none of the clients has locked. The rest are
     /// skipped.
     pub others: Duration,
+    /// Whether reads of those images that are under way by then may finish. Otherwise they are cut
+    /// off, and their images count as skipped too.
+    pub finishes_others: bool,
 }
 
 /// Searches some pools for images that the clients have open. Registers no watch and changes
@@ -199,9 +202,12 @@ impl WatchSearch {
         // Check unlocked images first: a locked image is usually open only by the lock owner.
         others.sort_by_key(|(_, lock)| *lock == LockOwner::Others);
         let until = Instant::now() + self.search.others;
+        let end = if self.search.finishes_others { end } else { end.min(until) };
         side_by_side(&others, wanted, |_, (image, _)| {
-            let watchers = (Instant::now() < until).then(|| watchers(&self.connection, image, end));
-            if let Some(Ok(watchers)) = watchers {
+            if Instant::now() >= until {
+                return;
+            }
+            if let Ok(watchers) = watchers(&self.connection, image, end) {
                 let _ = sender.send(WatchSearchUpdate::Image(image.spec.clone(), watchers));
             }
         });
@@ -350,7 +356,7 @@ fn listed(
     Ok(all.collect())
 }
 
-/// `rados` may take until the `end` of the search: it needs seconds to start on a busy node.
+/// `rados` may take until `end`. It needs seconds to start on a busy node.
 fn watchers(
     connection: &Connection,
     image: &ListedImage,
