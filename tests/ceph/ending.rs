@@ -84,6 +84,10 @@ fn assert_refuses(end: &End, code: i32, words: &str) {
     assert!(end.is_meant && end.has_run_own_script && end.stderr.contains(words), "{end:#?}");
 }
 
+fn assert_last_line(end: &End, words: &str) {
+    assert!(end.stderr.lines().last().is_some_and(|line| line.contains(words)), "{end:#?}");
+}
+
 #[test]
 fn a_panic_lets_the_start_go_on_unless_there_is_a_reason_or_the_settings_block_it() {
     let failed = "rbd-preflight itself failed";
@@ -95,9 +99,15 @@ fn a_panic_lets_the_start_go_on_unless_there_is_a_reason_or_the_settings_block_i
 #[test]
 fn a_stuck_hook_lets_the_start_go_on_unless_there_is_a_reason_or_the_settings_block_it() {
     let stuck = "gave up after";
-    assert_goes_on(&before_a_reason("stuck", "deadline: 5\n"), stuck);
-    assert_refuses(&before_a_reason("stuck", "deadline: 5\non_error: block\n"), 124, stuck);
-    assert_refuses(&after_a_reason("stuck", "deadline: 20\n"), 4, stuck);
+    let allowed = before_a_reason("stuck", "deadline: 5\n");
+    assert_goes_on(&allowed, stuck);
+    assert_last_line(&allowed, "continuing with the start");
+    let blocked = before_a_reason("stuck", "deadline: 5\non_error: block\n");
+    assert_refuses(&blocked, 124, stuck);
+    assert_last_line(&blocked, "start refused");
+    let refused = after_a_reason("stuck", "deadline: 20\n");
+    assert_refuses(&refused, 4, stuck);
+    assert_last_line(&refused, "start refused");
 }
 
 #[test]

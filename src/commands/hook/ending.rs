@@ -72,6 +72,8 @@ use std::time::Duration;
 
 /// How long a refusal waits for a running change that must not be interrupted.
 const LAST_CHANGE: Duration = Duration::from_secs(8);
+const BLOCKED: &str = "start refused (`on_error: block`)";
+const MIGRATING: &str = "the guest is migrating to this node; its start is not delayed";
 
 /// What happens if the hook's own work fails or is stuck, and has found no reason to refuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -258,15 +260,13 @@ impl Ending {
         let fallback = self.state().fallback;
         match fallback {
             Fallback::Start(OnError::Block) => {
-                say("start refused (`on_error: block`)");
+                say(BLOCKED);
                 return Exit::Error;
             }
             Fallback::Start(OnError::Allow) => {
                 say("continuing with the start without a check (`on_error: allow`)");
             }
-            Fallback::Migration => {
-                say("the guest is migrating to this node; its start is not delayed");
-            }
+            Fallback::Migration => say(MIGRATING),
             Fallback::Report => tell_would_act_unknown(self.vmid, "the check failed"),
             Fallback::NoStart => {}
         }
@@ -296,10 +296,21 @@ impl Ending {
             Fallback::Report => tell_would_act_unknown(self.vmid, "the check ran out of time"),
             _ => say(&format!("gave up after {} s", (since_boot() - begun).as_secs())),
         }
-        let exit = match self.standing_refusal() {
-            Some(refusal) => refusal,
-            None if fallback == Fallback::Start(OnError::Block) => Exit::Deadline,
-            None => Exit::Ready,
+        let exit = match (self.standing_refusal(), fallback) {
+            (Some(refusal), _) => refusal,
+            (None, Fallback::Start(OnError::Block)) => {
+                say(BLOCKED);
+                Exit::Deadline
+            }
+            (None, Fallback::Start(OnError::Allow)) => {
+                say("continuing with the start (`on_error: allow`)");
+                Exit::Ready
+            }
+            (None, Fallback::Migration) => {
+                say(MIGRATING);
+                Exit::Ready
+            }
+            (None, Fallback::Report | Fallback::NoStart) => Exit::Ready,
         };
         shutdown::begin();
         exit_process(if self.is_stop_phase() { exit } else { self.finish(exit) })
