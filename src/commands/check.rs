@@ -6,7 +6,9 @@ use crate::change::session::GuestSession;
 use crate::commands::checker::Checker;
 use crate::commands::cli::{CheckFilter, CheckOptions};
 use crate::commands::lost_guest::refuse_lost_guest;
-use crate::commands::{check_here, gravest, guests, other_nodes, saved_survey, show};
+use crate::commands::{
+    advice_on_mode, check_here, for_display, gravest, guests, other_nodes, saved_survey, show,
+};
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
 use crate::facts::survey::Survey;
@@ -14,6 +16,7 @@ use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::findings::Code;
 use crate::read::pve::node::all_guests;
+use crate::read::settings::load_readable_settings;
 use crate::report::layout::hanging;
 use crate::report::many_guests::{self, GuestReports};
 use crate::report::text::{self, Detail};
@@ -62,7 +65,15 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
         show(options.json, || many_guests::json(&GuestReports::default()), text);
         return Ok(Exit::Ready);
     }
-    show(options.json, || json::guest(&report), |_| in_words(&report, options.verbose));
+    let settings = || match options.survey {
+        Some(_) => Settings::default(),
+        None => load_readable_settings(root).0,
+    };
+    show(
+        options.json,
+        || json::guest(&report),
+        |_| in_words(&report, &settings(), options.verbose),
+    );
     let is_live = options.survey.is_none() && !options.json;
     if is_live && checker.files.starts_later(report.survey.guest.vmid) {
         let later = deferred_starts::starts_later();
@@ -140,7 +151,7 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         out!("{}", prometheus::metrics_text(&results, &nodes, at, took));
         return Ok(Exit::Ready);
     } else {
-        print_many(checker, &results, options);
+        print_many(root, checker, &results, options);
     }
     let unread = if results.unread.is_empty() { Exit::Ready } else { Exit::Error };
     Ok(gravest(results.reports.iter().map(|report| report.start_verdict().exit()).chain([unread])))
@@ -154,7 +165,7 @@ fn wanted(report: &GuestReport, filter: &CheckFilter) -> bool {
 }
 
 /// Prints the table, plus each guest's report with `--verbose`. Named guests get only the reports.
-fn print_many(checker: &Checker, results: &GuestReports, options: &CheckOptions) {
+fn print_many(root: &Root, checker: &Checker, results: &GuestReports, options: &CheckOptions) {
     let named = !options.guests.named.is_empty();
     if !named {
         out!("{}", many_guests::guests_text(results, options.quiet, width()));
@@ -167,11 +178,12 @@ fn print_many(checker: &Checker, results: &GuestReports, options: &CheckOptions)
         }
     }
     if named || options.verbose {
+        let (settings, _) = load_readable_settings(root);
         for report in &results.reports {
             if !named {
                 outln!();
             }
-            out!("{}", in_words(report, options.verbose));
+            out!("{}", in_words(report, &settings, options.verbose));
         }
         for finding in &results.findings {
             let image = plain(finding.image.as_deref().unwrap_or_default());
@@ -220,11 +232,13 @@ fn of_guest(
 }
 
 /// Formats a guest's report as text, followed by the suggested next step.
-fn in_words(report: &GuestReport, verbose: bool) -> String {
+fn in_words(report: &GuestReport, settings: &Settings, verbose: bool) -> String {
     let detail = if verbose { Detail::Full } else { Detail::Short };
     let next = text::hookscript_caveat(report).into_iter().chain(text::next_step(report));
+    let (policy, _) = Policy::of(settings, &report.survey.guest);
+    let next = next.chain(advice_on_mode(report, &policy));
     let next = next.map(|next| format!("\n{}\n", hanging("", &next, width())));
-    text::guest(report, detail, width()) + &next.collect::<String>()
+    text::guest(&for_display(report), detail, width()) + &next.collect::<String>()
 }
 
 fn of_saved(file: &Path) -> Result<GuestReport> {

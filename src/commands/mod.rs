@@ -26,9 +26,13 @@ use crate::base::exit::Exit;
 use crate::base::plain::plain;
 use crate::base::reading::cause_text;
 use crate::flow::world::RunEvent;
+use crate::plan::assessment::GuestReport;
+use crate::plan::withheld_repairs::how_to_allow;
+use crate::rbd::findings::{Advice, Code};
 use crate::report::json::printed;
 use crate::report::layout::hanging;
 use crate::report::text;
+use crate::settings::policy::Policy;
 use crate::sys::exit::exit_process;
 use crate::sys::stdout::width;
 use serde_json::Value;
@@ -82,6 +86,31 @@ fn say(head: &str, text: &str) {
 /// Prints an event of a repair run.
 pub fn print_event(event: RunEvent<'_>) {
     text::event(event).iter().for_each(|line| say("", line));
+}
+
+/// Says how to allow repairs, and which subcommand to run then.
+fn allow_and_run(allow: &Advice, command: &str, vmid: u32) -> String {
+    let command = command.to_owned();
+    Advice::AllowAndRun { allow: allow.text(), command, vmid: vmid.to_string() }.text()
+}
+
+/// Returns the advice that ends a guest's report if its mode withholds a repair. With
+/// `mode: report`, the report has a note with that advice already.
+fn advice_on_mode(report: &GuestReport, policy: &Policy) -> Option<String> {
+    if report.finding(Code::ReportOnly).is_some() {
+        return None;
+    }
+    Some(allow_and_run(&how_to_allow(report, policy)?, "repair", report.survey.guest.vmid))
+}
+
+/// Returns the report to show as text. Map options are restored even under a running guest, so the
+/// note that nothing is changed while it runs is left out if there is a change.
+fn for_display(report: &GuestReport) -> GuestReport {
+    let mut shown = report.clone();
+    if !shown.actions.is_empty() {
+        shown.findings.retain(|finding| finding.code != Code::GuestRunning);
+    }
+    shown
 }
 
 /// Returns the most severe of the exit codes.

@@ -12,7 +12,7 @@ use crate::commands::cli::Start;
 use crate::commands::confirm::confirm;
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::snippet::calls_program;
-use crate::commands::{deferred_starts, guests, print_meanwhile, say, stderr_width};
+use crate::commands::{allow_and_run, deferred_starts, guests, print_meanwhile, say, stderr_width};
 use crate::diagnose::diagnose;
 use crate::diagnose::own_hookscript::{
     is_followed_by_hook, is_worth_a_start, may_change_verdict, own_hookscript,
@@ -27,9 +27,10 @@ use crate::flow::start::{Try, TryOptions, start_with_tries};
 use crate::flow::world::{RunEvent, StartEvent, StartWorld};
 use crate::node::files::NodeFiles;
 use crate::node::guest::RealGuest;
-use crate::plan::assessment::GuestReport;
+use crate::plan::assessment::{GuestReport, assess};
 use crate::plan::start_output::StartOutput;
-use crate::plan::tries::{Begin, OwnScriptRun, RetryStage, begin};
+use crate::plan::tries::{Begin, OwnScriptRun, RetryStage, begin, disks_to_reset};
+use crate::plan::withheld_repairs::how_to_allow_start;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::read::deferred_starts::silent_vms;
 use crate::read::krbd::kmsg;
@@ -41,6 +42,7 @@ use crate::report::deferred_starts::starts_later;
 use crate::report::layout::{hanging, listed};
 use crate::report::{json, text};
 use crate::settings::CLUSTER_FILE;
+use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use crate::sys::process::masked;
 use crate::sys::root::Root;
@@ -54,6 +56,9 @@ use std::time::Duration;
 /// The default deadline, after which no new attempt begins.
 const LIMIT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(500);
+/// Some faults, such as a broken object map, only show when the tool maps the disk itself.
+const UNEXPLAINED: &str = "A check of the disks finds no cause, and only in `mode: repair` does \
+    rbd-preflight try to cure such a failure";
 
 /// Repairs and starts a guest, and retries as long as another attempt could succeed.
 pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
@@ -103,7 +108,9 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         return refuse(&session, options, &first, Exit::Stopped);
     }
     // Do not prompt for a start that cannot succeed. With `--yes`, the first attempt reports it.
-    if caveat.is_none() && !options.yes && start_verdict.needs() == Needs::Administrator {
+    let cannot_succeed = start_verdict.needs() == Needs::Administrator
+        || how_to_allow_start(&first, &session.policy).is_some();
+    if caveat.is_none() && !options.yes && cannot_succeed {
         return refuse(&session, options, &first, start_verdict.exit());
     }
     // Make no changes if the start is certain to be refused.
@@ -121,7 +128,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         let why = text::first_reason(&first);
         tell(options, &format!("{title}: {why}. {caveat} The hook decides after it."));
     }
-    confirm(options.yes, || question(&first, options.tries))?;
+    confirm(options.yes, || question(&session, &first, options.tries))?;
     let session = session.with_trigger(Trigger::Start { reset: false });
     let world = RealGuest::new(&session, |event: RunEvent<'_>| {
         text::event(event).iter().for_each(|line| tell(options, line));
@@ -133,6 +140,8 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         tasks: Tasks::from_now(root),
         last: RefCell::default(),
         cause: RefCell::default(),
+        withheld: RefCell::default(),
+        is_unexplained: Cell::new(false),
         script: Cell::new(OwnScriptRun::Once),
     };
     let try_options = TryOptions { tries: options.tries, limit: limit(options), hook_decides };
@@ -148,26 +157,42 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         if tries.len() == 1 { "1 try".to_owned() } else { format!("{} tries", tries.len()) };
     let last = pve.last.take().filter(|report| report.start_verdict().stops());
     let way_out = (end != Exit::Ready && !options.json).then(|| way_out_of_error(&session));
-    match (last, way_out.flatten()) {
+    match (last, way_out.flatten(), pve.withheld.take()) {
         _ if end == Exit::Ready => {
             let node = node_elsewhere(&session).unwrap_or_else(|| session.guest.node.clone());
             let title = text::title_on(&session.guest, &node);
             tell(options, &format!("{title} is running, after {tried}."));
         }
-        (last, Some(way_out)) => {
+        (last, Some(way_out), withheld) => {
             let why = pve.cause.take().or_else(|| last.as_ref().map(text::first_reason));
             tell(options, &answer(&session, &why.unwrap_or_else(|| "HA gave up".to_owned())));
+            if let Some(WithheldRepair { allow, .. }) = withheld {
+                tell(options, &allow_and_run(&allow, "repair", vmid));
+            }
             tell(options, &way_out);
         }
-        (Some(report), None) => {
+        (_, None, Some(WithheldRepair { reason, allow })) if options.json => {
+            errln!("rbd-preflight: {}", plain(&answer(&session, &reason)));
+            errln!("{}", allow_and_run(&allow, "start", vmid));
+        }
+        (_, None, Some(WithheldRepair { reason, allow })) => {
+            tell(options, &answer(&session, &reason));
+            tell(options, &allow_and_run(&allow, "start", vmid));
+        }
+        (Some(report), None, None) => {
             tell(options, &answer(&session, &text::first_reason(&report)));
             hints(&session, &report).iter().for_each(|hint| tell(options, hint));
         }
-        (None, None) => {
+        (None, None, None) => {
             let ended = if end == Exit::Deadline { "the time was up" } else { "gave up" };
             let why = match pve.cause.take() {
                 None => format!("{ended} after {tried}"),
                 Some(cause) if pve.stop_by_a_person().is_some() => cause,
+                Some(cause) if pve.is_unexplained.get() => {
+                    let allow = session.policy.repair_setting.advice(vmid);
+                    let again = allow_and_run(&allow, "start", vmid);
+                    format!("{cause} ({ended} after {tried}). {UNEXPLAINED}. {again}")
+                }
                 Some(cause) => {
                     let again = Advice::FixAndStartAgain { vmid: vmid.to_string() }.text();
                     format!("{cause} ({ended} after {tried}). {again}")
@@ -223,22 +248,38 @@ fn why_not_ignored(session: &GuestSession, codes: &[Code]) -> Result<Option<Stri
 }
 
 /// Returns the confirmation prompt: what the check found, and what `start` is about to do.
-fn question(report: &GuestReport, tries: u32) -> String {
+fn question(session: &GuestSession, report: &GuestReport, tries: u32) -> String {
     let is_repaired = report.findings.iter().any(|finding| {
         finding.severity > Severity::Note && finding.remedy.kind == RemedyKind::Automatic
     });
     let action = if is_repaired { "repaired and started" } else { "started" };
     let mut text = format!("It will be {action}.");
     if tries > 1 {
-        text = format!(
-            "It will be {action}, in up to {tries} tries. If an image cannot be opened or mapped, \
-                the last try first resets the features of all the guest's disks."
-        );
+        text = format!("It will be {action}, in up to {tries} tries.");
+        if let Some(disks) = describe_disks_to_reset(session) {
+            text += &format!(
+                " If an image cannot be opened or mapped, the last try first resets the features \
+                    of {disks}."
+            );
+        }
     }
     if report.survey.disks.iter().any(|disk| disk.failure().is_some()) {
         text += " A disk could not be read, so it is not known whether another client has it open.";
     }
     text::heading(report, stderr_width()) + &hanging("", &text, stderr_width()) + "\n"
+}
+
+/// Names the disks whose features the last try may reset. Returns `None` if there are none.
+fn describe_disks_to_reset(GuestSession { guest, policy, .. }: &GuestSession) -> Option<String> {
+    let keys = disks_to_reset(guest.disks.iter(), policy);
+    let all = guest.disks.iter().filter(|disk| disk.is_needed_at_start()).count();
+    if keys.is_empty() {
+        None
+    } else if keys.len() == all {
+        Some("every disk".to_owned())
+    } else {
+        Some(listed(keys))
+    }
 }
 
 /// Formats the "was not started" message that all refusals and failures share.
@@ -287,7 +328,23 @@ fn hints(session: &GuestSession, report: &GuestReport) -> Vec<String> {
         Advice::StartByScript { script: plain(&script), command }.text()
     });
     let ignoring = text::override_advice(report, session.policy.settings.on_error, is_managed);
-    by_script.into_iter().chain(ignoring).collect()
+    let allowing = how_to_allow_start(report, &session.policy)
+        .map(|allow| allow_and_run(&allow, "start", survey.guest.vmid));
+    by_script.into_iter().chain(allowing).chain(ignoring).collect()
+}
+
+/// A repair that the start needs, and that the guest's mode forbids.
+struct WithheldRepair {
+    /// Why the guest cannot start, in one line.
+    reason: String,
+    allow: Advice,
+}
+
+impl WithheldRepair {
+    fn of(report: &GuestReport, policy: &Policy) -> Option<Self> {
+        let allow = how_to_allow_start(report, policy)?;
+        Some(Self { reason: text::first_reason(report), allow })
+    }
 }
 
 /// The [`StartWorld`] of a real node.
@@ -301,6 +358,11 @@ struct RealStart<'a> {
     last: RefCell<Option<GuestReport>>,
     /// Why the latest attempt has failed, in one line.
     cause: RefCell<Option<String>>,
+    /// Set if the latest attempt has failed for lack of a repair that the mode forbids.
+    withheld: RefCell<Option<WithheldRepair>>,
+    /// Whether the latest attempt has failed at a disk that looks healthy, and the mode forbids
+    /// trying to repair it.
+    is_unexplained: Cell<bool>,
     /// What the latest attempt has asked of the hook.
     script: Cell<OwnScriptRun>,
 }
@@ -321,6 +383,17 @@ impl RealStart<'_> {
             }
             std::thread::sleep(POLL);
         }
+    }
+
+    /// Reads the disks as `check` does, if a mode may withhold a repair from one of them.
+    fn check_unrepaired_disks(&self) -> Option<(GuestReport, Policy)> {
+        let GuestSession { root, guest, policy, .. } = self.session;
+        if !guest.disks.iter().any(|disk| policy.disk(&disk.storage).is_only_checked()) {
+            return None;
+        }
+        let session = GuestSession::open(root, guest.vmid).ok()?;
+        let survey = session.survey_within(session.policy.settings.check_deadline).ok()?;
+        Some((assess(survey, &session.policy), session.policy))
     }
 }
 
@@ -364,6 +437,26 @@ impl StartWorld for RealStart<'_> {
         self.is_by_ha
     }
 
+    fn needs_withheld_repair(&self, failure: &StartOutput) -> bool {
+        let Some((report, policy)) = self.check_unrepaired_disks() else { return false };
+        if failure.by_a_disk(&report.survey).is_none() {
+            return false;
+        }
+        let verdict = report.start_verdict();
+        let Some(withheld) = WithheldRepair::of(&report, &policy) else {
+            self.is_unexplained.set(verdict.exit() == Exit::Ready);
+            if verdict.lasting().next().is_some() {
+                self.cause.replace(Some(text::first_reason(&report)));
+            }
+            return false;
+        };
+        self.withheld.replace(Some(withheld));
+        if !self.options.json {
+            print_meanwhile(&text::findings(verdict.reasons().chain(verdict.causes()), width()));
+        }
+        true
+    }
+
     fn hand_over_maps(&self) {
         own_maps::keep_mapped();
     }
@@ -380,17 +473,23 @@ impl StartWorld for RealStart<'_> {
                 tell(options, &format!("{title}: try 1 of {}", options.tries));
             }
             StartEvent::Try(number, stage) => {
-                let last = match stage {
-                    RetryStage::FeatureReset => {
-                        ", the last: the features of every disk are reset first"
+                let last = match (stage, describe_disks_to_reset(self.session)) {
+                    (RetryStage::FeatureReset, Some(disks)) => {
+                        format!(", the last: the features of {disks} are reset first")
                     }
-                    _ if number == options.tries => ", the last: image features stay as they are",
-                    _ => "",
+                    _ if number == options.tries => {
+                        ", the last: image features stay as they are".to_owned()
+                    }
+                    _ => String::new(),
                 };
                 tell(options, &format!("try {number} of {}{last}", options.tries));
             }
-            StartEvent::Checked(_) if options.json => {}
             StartEvent::Checked(report) => {
+                self.withheld.replace(WithheldRepair::of(report, &self.session.policy));
+                self.is_unexplained.set(false);
+                if options.json {
+                    return;
+                }
                 self.last.replace(Some(report.clone()));
                 let serious = report.findings.iter().filter(|it| it.severity > Severity::Note);
                 print_meanwhile(&text::findings(serious, width()));
@@ -402,6 +501,9 @@ impl StartWorld for RealStart<'_> {
             StartEvent::NotStarted(failure) => {
                 // The start has run, so what the check had found before is not why it failed.
                 self.last.take();
+                if !failure.is_by_hookscript() {
+                    self.withheld.take();
+                }
                 let cause = cause_of(failure);
                 tell(options, &format!("{}, it said: {cause}", failure.ended));
                 for line in each_once(&failure.kernel) {

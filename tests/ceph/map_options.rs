@@ -14,14 +14,14 @@ const OPTION: &str = "conf_rbd_default_map_options";
 const NOTE: &str = "rbd-preflight.map-options";
 
 /// A node with a stopped guest, whose `image` Proxmox VE maps before it calls the hook.
-struct Stopped {
-    node: Node,
-    vmid: u32,
-    image: String,
+pub struct Stopped {
+    pub node: Node,
+    pub vmid: u32,
+    pub image: String,
 }
 
 impl Stopped {
-    fn vm() -> Self {
+    pub fn vm() -> Self {
         Self::vm_on(Node::new())
     }
 
@@ -34,7 +34,7 @@ impl Stopped {
     }
 
     /// Gives the node a dead client, which a volume group of another image keeps in use.
-    fn beside_a_dead_client(self) -> Self {
+    pub fn beside_a_dead_client(self) -> Self {
         let (node, other) = (&self.node, format!("rbd/vm-{}-disk-0", new_vmid()));
         node.image(&other, DEFAULT);
         node.mapped(&other);
@@ -237,7 +237,7 @@ fn a_stop_that_leaves_the_next_start_blocked_says_so() {
     let guest = Stopped::vm().beside_a_dead_client();
     let (node, vmid) = (&guest.node, guest.vmid.to_string());
     let start = format!("`rbd-preflight start {vmid}`");
-    let check = format!("the commands that `rbd-preflight check {vmid}` shows");
+    let check = format!("`mode: repair` as `rbd-preflight check {vmid}` explains");
     let assert_blocked = |why: &str| {
         let said = guest.hook("post-stop").stderr;
         for words in
@@ -359,6 +359,21 @@ fn what_is_left_over_is_named_by_doctor_and_restored() {
     }
     let history = guest.node.run(["history"]).stdout;
     assert!(history.contains("done: set the map") && history.contains("done: restore the map"));
+}
+
+#[test]
+fn a_repair_under_a_running_container_does_not_deny_its_change() {
+    let guest = container(DEFAULT).with_noshare();
+    let socket =
+        format!("0: 00000003 00000000 00010000 0001 01 7 @/var/lib/lxc/{}/command\n", guest.vmid);
+    guest.node.write("/proc/net/unix", &socket);
+    let unchanged = "nothing is changed while it runs";
+    let check = guest.run("check", "--verbose").stdout;
+    assert!(check.contains("repair: ") && !check.contains(unchanged), "{check}");
+    let said = guest.run("repair", "--yes").stdout;
+    assert!(said.contains("done: restore the map") && !said.contains(unchanged), "{said}");
+    let again = guest.run("repair", "--yes").stdout;
+    assert!(!again.contains("done: ") && again.contains(unchanged), "{again}");
 }
 
 #[test]

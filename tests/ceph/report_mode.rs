@@ -3,6 +3,7 @@
 
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{Lab, executable, wait_until};
+use crate::map_options::Stopped;
 use rbd_preflight::journal::deferred_starts::ServiceLock;
 use rbd_preflight::sys::root::Root;
 use serde_json::{Value, json};
@@ -238,6 +239,132 @@ fn other_commands_judge_as_in_check_and_say_that_the_hook_would_not_act() {
         println!("{}", ran.stdout);
         assert!(ran.stdout.contains(words), "{ran:?}");
     }
+}
+
+/// Runs `start` with the stand-ins for Proxmox VE's programs.
+fn start(node: &Node, vmid: u32, tries: &str) -> Ran {
+    let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
+    let mut start = node.command(["start", &vmid.to_string(), "--yes", "--tries", tries]);
+    start.env("PATH", format!("{fakes}:{}", std::env::var("PATH").unwrap()));
+    let ran = Ran::of(start);
+    println!("{}{}", ran.stdout, ran.stderr);
+    ran
+}
+
+const MAP_FAILS: &str = "can't map rbd volume: rbd: sysfs write failed";
+
+/// Returns the line that a command's output says to add to the settings, and the file.
+fn advised_line(said: &str) -> (&str, &str) {
+    let advice = said.split_once("add the line `").unwrap_or_else(|| panic!("{said}")).1;
+    let (line, rest) = advice.split_once("` to ").unwrap();
+    (line, rest.split_whitespace().next().unwrap().trim_end_matches('.'))
+}
+
+/// `tests/kernel/before_hook.rs` follows this advice with a real dead client.
+#[test]
+fn start_beside_a_dead_client_stops_at_once_and_says_how_to_allow_the_cure() {
+    let Stopped { node, vmid, image } = Stopped::vm().beside_a_dead_client();
+    let before = state(&node.lab, &image);
+    node.write(&format!("/fakes.fail/{vmid}"), &format!("99\n{MAP_FAILS}"));
+    for mode in ["report", "check"] {
+        node.write("/etc/pve/rbd-preflight.yaml", &format!("mode: {mode}\n"));
+        let ran = start(&node, vmid, "4");
+        assert!(ran.code == 3 && !ran.stdout.contains("try 2"), "{ran:?}");
+        assert!(ran.stdout.contains("[node-client-blocklisted]"), "{ran:?}");
+        let line = format!("guests: {{{vmid}: {{mode: repair}}}}");
+        assert_eq!(advised_line(&ran.stdout), (line.as_str(), "/etc/pve/rbd-preflight.yaml"));
+    }
+    assert_eq!((state(&node.lab, &image), node.journal()), (before, Vec::new()));
+}
+
+#[test]
+fn start_retries_what_may_pass_and_announces_no_reset() {
+    let node = Node::new();
+    node.write("/etc/pve/rbd-preflight.yaml", "mode: report\n");
+    let timeout = "can't map rbd volume: rbd: map failed: (110) Connection timed out";
+    for (features, error) in [(DEFAULT, MAP_FAILS), (JOURNALING, timeout)] {
+        let vmid = vm(&node, "ceph-krbd", Some(features)).vmid;
+        node.write(&format!("/fakes.fail/{vmid}"), &format!("1\n{error}"));
+        let ran = start(&node, vmid, "2");
+        node.qm("stop", vmid);
+        assert!(ran.code == 0 && ran.stdout.contains("image features stay as they are"), "{ran:?}");
+    }
+}
+
+/// A broken object map is such a fault: it only shows when the kernel maps the image.
+#[test]
+fn start_says_how_to_allow_repairs_only_if_it_finds_no_other_cause() {
+    let node = Node::new();
+    node.write("/etc/pve/rbd-preflight.yaml", "mode: report\n");
+    for (features, words) in
+        [(Some(DEFAULT), "add the line `guests: "), (None, "the image does not exist")]
+    {
+        let vmid = vm(&node, "ceph-krbd", features).vmid;
+        node.write(&format!("/fakes.fail/{vmid}"), &format!("99\n{MAP_FAILS}"));
+        let ran = start(&node, vmid, "1");
+        assert!(ran.code == 3 && ran.stdout.lines().last().unwrap().contains(words), "{ran:?}");
+    }
+}
+
+#[test]
+fn in_mode_check_a_start_with_a_warning_says_how_to_allow_its_repair() {
+    let node = Node::new();
+    node.write("/etc/pve/rbd-preflight.yaml", "mode: check\n");
+    for (features, is_said) in [("layering", true), (DEFAULT, false)] {
+        let said = goes_on(hook(&node, vm(&node, "ceph-krbd", Some(features)).vmid, "pre-start"));
+        assert_eq!(said.contains("add the line `guests: "), is_said, "{said}");
+    }
+}
+
+#[test]
+fn the_line_that_the_commands_print_allows_repairs_for_one_guest() {
+    for (mode, file) in
+        [("report", "/etc/pve/rbd-preflight.yaml"), ("check", "/etc/rbd-preflight/config.yaml")]
+    {
+        let node = Node::new();
+        node.write(file, &format!("mode: {mode}\n"));
+        let [guest, other] = [(); 2].map(|()| vm(&node, "ceph-krbd", Some(JOURNALING)));
+        let (vmid, before) = (guest.vmid.to_string(), state(&node.lab, &other.image));
+        node.write(&format!("/fakes.fail/{vmid}"), &format!("99\n{MAP_FAILS}"));
+        let refused = start(&node, guest.vmid, "4").stdout;
+        let (line, advised_file) = advised_line(&refused);
+        assert_eq!(advised_file, file);
+        let mut outputs = vec![
+            node.run(["check", &vmid]).stdout,
+            node.run(["repair", &vmid, "--yes"]).stdout,
+            node.run(["repair", &vmid, "--dry-run"]).stdout,
+        ];
+        if mode == "check" {
+            outputs.push(node.run(["hook", &vmid, "pre-start"]).stderr);
+        }
+        for said in outputs {
+            println!("{said}");
+            assert_eq!((advised_line(&said), said.matches(line).count()), ((line, file), 1));
+        }
+        assert_eq!(node.journal(), Vec::<Value>::new());
+
+        node.append(file, &format!("{line}\n"));
+        node.write(&format!("/fakes.fail/{vmid}"), "0\n");
+        let ran = start(&node, guest.vmid, "1");
+        node.qm("stop", guest.vmid);
+        assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{ran:?}");
+        assert!(!node.features(&guest.image).contains(&"journaling".to_owned()));
+        let said = node.run(["repair", &other.vmid.to_string(), "--yes"]).stdout;
+        let entry = format!("add `{}: {{mode: repair}}` under `guests` in {file}", other.vmid);
+        assert!(said.contains(&entry), "{said}");
+        assert_eq!(state(&node.lab, &other.image), before);
+    }
+}
+
+#[test]
+fn rehearse_names_the_mode_once() {
+    let node = reporting(Node::new());
+    let [one, other] = [(); 2].map(|()| vm(&node, "ceph-librbd", Some(DEFAULT)).vmid);
+    let said = node.run(["rehearse"]).stdout;
+    println!("{said}");
+    let lines: Vec<&str> = said.lines().filter(|line| line.contains("mode: report")).collect();
+    let [line] = lines[..] else { panic!("{said}") };
+    assert!(line.starts_with(&format!("VM {one}, VM {other} on pve1: ")), "{said}");
 }
 
 /// Runs the hook for each guest and then `$LIST`, beside a real journald that has a /run of its own

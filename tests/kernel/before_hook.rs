@@ -275,7 +275,7 @@ fn mode_report_names_the_incident_and_its_advice_works() {
         let before = on_ceph();
         let said = vm.qm("stop").stderr;
         println!("{said}");
-        for words in ["on the OSD blocklist", "noshare", "the commands that `rbd-preflight check"] {
+        for words in ["on the OSD blocklist", "noshare", "give it `mode: repair`"] {
             assert!(said.contains(words), "`{words}` is not in {said}");
         }
         assert_eq!((vm.qm("start").code, on_ceph()), (255, before));
@@ -288,6 +288,53 @@ fn mode_report_names_the_incident_and_its_advice_works() {
             }
         }
         vm.start();
+    });
+}
+
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn in_mode_report_the_line_that_start_prints_cures_the_incident() {
+    on_the_kernel(|kernel| {
+        let (_, other) = neighbour(kernel, "");
+        let vm = Vm::new(kernel, "");
+        let (node, vmid) = (vm.node, vm.vmid);
+        node.must("echo 'mode: report' >>/etc/rbd-preflight/config.yaml");
+        vm.runs();
+        let dead = node.blocklist_client_of(&other);
+        vm.qm("stop");
+        let on_ceph = |disk: &Disk| {
+            let metadata = kernel.rbd(&["image-meta", "list", &disk.spec()]);
+            (metadata, kernel.features(disk), kernel.lock_owner(disk))
+        };
+        let own_disks = || Vec::from_iter(vm.disks.iter().map(on_ceph));
+        let (own_before, other_before) = (own_disks(), on_ceph(&other));
+        node.stand_in("qm", &format!("exec {QM} \"$@\""));
+        let start = format!("rbd-preflight start {vmid}");
+        let run_start = || node.within(LIMIT, &format!("PATH=/run/lab-path:$PATH {start} --yes"));
+
+        let [in_check, in_report] = ["check", "report"].map(|mode| {
+            node.must(&format!(
+                "sed -i 's/^mode: .*/mode: {mode}/' /etc/rbd-preflight/config.yaml"
+            ));
+            let ran = run_start();
+            println!("{}", ran.stdout);
+            assert!(ran.code == 3 && !ran.stdout.contains("try 2"), "{ran:#?}");
+            ran.stdout.lines().last().unwrap().to_owned()
+        });
+        assert_eq!((own_disks(), &in_check), (own_before, &in_report));
+        let advice = in_report;
+        let [_, line, to_file, command, _] = advice.split('`').collect::<Vec<_>>()[..] else {
+            panic!("{advice}")
+        };
+        let file = to_file.split_whitespace().nth(1).unwrap().trim_end_matches('.');
+        assert_eq!(command, start);
+        node.must(&format!("echo '{line}' >>{file}"));
+
+        let ran = run_start();
+        println!("{}", ran.stdout);
+        assert!(ran.code == 0 && ran.stdout.contains("is running, after 1 try"), "{ran:#?}");
+        node.assert_ready(&vm.disks);
+        assert_eq!((on_ceph(&other), node.client_of(&other)), (other_before, dead));
     });
 }
 

@@ -8,12 +8,14 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::Verdict;
 use crate::flow::world::RunEvent;
 use crate::plan::assessment::GuestReport;
+use crate::plan::withheld_repairs::{how_to_allow, how_to_allow_start};
 use crate::rbd::action::{ActionReport, Change};
 use crate::rbd::findings::{Advice, Severity};
 use crate::read::pve::ha;
 use crate::report::layout::{hanging, listed};
 use crate::report::text;
 use crate::settings::Problem;
+use crate::settings::policy::Policy;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -104,7 +106,7 @@ pub fn tell_decision(
             took.as_secs_f32()
         ));
     } else {
-        tell_start(report, took);
+        tell_start(report, &session.policy, took);
     }
 }
 
@@ -114,6 +116,9 @@ fn tell_refusal(session: &GuestSession, report: &GuestReport) {
     say(&format!("{}: start refused ({codes})", text::title(&report.survey.guest)));
     let vmid = report.survey.guest.vmid;
     say(&Advice::CheckForMore { vmid: vmid.to_string() }.text());
+    if let Some(allow) = how_to_allow_start(report, &session.policy) {
+        say(&allow.text());
+    }
     let is_managed = ha::managed(&session.root).is_ok_and(|managed| managed.contains_key(&vmid));
     if let Some(workaround) =
         text::override_advice(report, session.policy.settings.on_error, is_managed)
@@ -122,7 +127,7 @@ fn tell_refusal(session: &GuestSession, report: &GuestReport) {
     }
 }
 
-fn tell_start(report: &GuestReport, took: Duration) {
+fn tell_start(report: &GuestReport, policy: &Policy, took: Duration) {
     let serious = report.findings.iter().filter(|finding| finding.severity > Severity::Note);
     let (unread, others): (Vec<_>, Vec<_>) =
         serious.partition(|finding| finding.severity == Severity::Unknown);
@@ -130,7 +135,13 @@ fn tell_start(report: &GuestReport, took: Duration) {
     for line in text::problem_lines(unread) {
         say(&line);
     }
+    let has_unrepaired = others.iter().any(|finding| finding.remedy.unrepaired.is_some());
     say_unwrapped(&described(others));
+    if has_unrepaired {
+        if let Some(allow) = how_to_allow(report, policy) {
+            say(&allow.text());
+        }
+    }
     let title = text::title(&report.survey.guest);
     let disks = text::count(report.survey.disks.len(), "RBD disk");
     let checked = match report.verdict() {

@@ -29,7 +29,8 @@ pub(super) fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     if !(survey.guest.disks.is_empty() && survey.disks.is_empty()) {
         let note = match policy.is_acting {
             true => Finding::of(Variant::NotCheckedInReport { vmid }, ""),
-            false => Finding::new(Code::ReportOnly, ""),
+            false => Finding::new(Code::ReportOnly, "")
+                .advised(&policy.repair_setting.advice(survey.guest.vmid)),
         };
         findings.extend(for_mode(survey, policy, Mode::Report, &note));
     }

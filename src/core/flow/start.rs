@@ -10,7 +10,7 @@ use crate::flow::world::{GuestWorld, StartEvent, StartWorld};
 use crate::plan::assessment::GuestReport;
 use crate::plan::earlier_reasons::EarlierReasons;
 use crate::plan::start_output::StartOutput;
-use crate::plan::tries::{OwnScriptRun, RetryStage, pause_before, retry_stage};
+use crate::plan::tries::{OwnScriptRun, RetryStage, disks_to_reset, pause_before, retry_stage};
 use crate::rbd::action::ActionReport;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
@@ -63,7 +63,7 @@ fn try_until_it_runs(
 ) -> Result<Exit> {
     let end = world.now().saturating_add(options.limit);
     let mut reasons = EarlierReasons::default();
-    let mut by_a_disk = None;
+    let mut may_reset = false;
     let mut last_failure = None::<StartOutput>;
     let mut script_retry = ScriptRetry::NotNeeded;
     for number in 1..=options.tries {
@@ -72,7 +72,7 @@ fn try_until_it_runs(
             return Ok(Exit::Deadline);
         }
         world.sleep(pause);
-        let stage = retry_stage(number, options.tries, by_a_disk.is_some());
+        let stage = retry_stage(number, options.tries, may_reset);
         pve.report(StartEvent::Try(number, stage));
 
         let policy = policy.clone().on(Trigger::Start { reset: stage == RetryStage::FeatureReset });
@@ -125,12 +125,17 @@ fn try_until_it_runs(
             record(None, None);
             return Ok(Exit::Ready);
         };
-        by_a_disk = failure.by_a_disk(&report.survey);
+        let by_a_disk = failure.by_a_disk(&report.survey);
+        let disks = report.survey.disks.iter().map(|facts| &facts.disk);
+        may_reset = by_a_disk.is_some() && !disks_to_reset(disks, &policy).is_empty();
         pve.report(StartEvent::NotStarted(&failure));
         record(Some(failure.told()), by_a_disk.clone());
         let expected = start_verdict.exit_by_reasons();
         if let Some(refusal) = expected.and_then(|expected| failure.refusal_by_hook(expected)) {
             return Ok(refusal);
+        }
+        if !failure.may_pass() && pve.needs_withheld_repair(&failure) {
+            return Ok(Exit::Stopped);
         }
         // Further tries would skip the script again, and fail as before.
         if script == OwnScriptRun::Again && failure.is_by_hookscript() {

@@ -113,6 +113,11 @@ pub trait StartWorld {
     fn is_by_ha(&self) -> bool {
         false
     }
+    /// Whether a start has failed for lack of a repair that the guest's mode forbids. This reads
+    /// the disks again, including those with `mode: report`, and reports what it finds.
+    fn needs_withheld_repair(&self, _failure: &StartOutput) -> bool {
+        false
+    }
     /// Leaves the devices that this process mapped to Proxmox VE, once the guest is running.
     fn hand_over_maps(&self);
     fn unmap_own_maps(&self);

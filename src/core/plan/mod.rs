@@ -14,3 +14,4 @@ pub mod rescue;
 pub mod start_output;
 pub mod tries;
 pub mod urgency;
+pub mod withheld_repairs;

@@ -118,12 +118,16 @@ impl StartOutput {
         let program_errors = self.said_by_programs();
         let has_reason = !program_errors.is_empty()
             || !errors.is_empty() && !errors.iter().any(|line| matches(&LAUNCHED, line));
-        let may_pass = errors.iter().any(|line| matches(&PASSING, line))
-            || program_errors.iter().any(|line| matches(&PASSING, without_option(line)));
         has_reason
-            && !may_pass
+            && !self.may_pass()
             && self.error == before.error
             && program_errors == before.said_by_programs()
+    }
+
+    /// Whether the start names a cause that may be gone by the next try, such as a timeout.
+    pub fn may_pass(&self) -> bool {
+        self.errors().iter().any(|line| matches(&PASSING, line))
+            || self.said_by_programs().iter().any(|line| matches(&PASSING, without_option(line)))
     }
 
     /// The line which says that an image of the guest could not be opened or mapped. `survey` is

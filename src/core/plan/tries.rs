@@ -1,13 +1,15 @@
 //! The retry strategy of `start`. No I/O.
 //!
-//! Each attempt is a repair followed by a start. Before the last one, the features of every disk
-//! are disabled and re-enabled, if the start failed because an image could not be opened or mapped.
+//! Each attempt is a repair followed by a start. Before the last one, the disks' features are
+//! disabled and re-enabled, if the start failed because an image could not be opened or mapped, and
+//! the settings allow that.
 
 use crate::base::reading::Reading;
 use crate::facts::pve::config_lock;
-use crate::facts::pve::guest::Guest;
+use crate::facts::pve::guest::{Disk, Guest};
 use crate::facts::survey::Survey;
 use crate::rbd::findings::Advice;
+use crate::settings::policy::Policy;
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -21,14 +23,25 @@ pub enum RetryStage {
     FeatureReset,
 }
 
-/// What a try does, counted from 1. `by_a_disk`: the start before it could not open or map an
-/// image.
-pub fn retry_stage(number: u32, tries: u32, by_a_disk: bool) -> RetryStage {
+/// What a try does, counted from 1. `may_reset` is whether the start before it could not open or
+/// map an image, and there are [`disks_to_reset`].
+pub fn retry_stage(number: u32, tries: u32, may_reset: bool) -> RetryStage {
     match number {
         1 => RetryStage::Repair,
-        _ if number >= tries && by_a_disk => RetryStage::FeatureReset,
+        _ if number >= tries && may_reset => RetryStage::FeatureReset,
         _ => RetryStage::RepairAgain,
     }
+}
+
+/// Returns the keys of the disks whose features the settings allow to be reset.
+pub fn disks_to_reset<'a>(disks: impl Iterator<Item = &'a Disk>, policy: &Policy) -> Vec<&'a str> {
+    let mut keys = Vec::new();
+    for disk in disks.filter(|disk| disk.is_needed_at_start()) {
+        if policy.allow(&disk.storage).is_ok() && policy.disk(&disk.storage).change.features {
+            keys.push(disk.key.as_str());
+        }
+    }
+    keys
 }
 
 /// Whether a try runs the pre-start of the guest's own hookscript.

@@ -13,6 +13,7 @@ pub mod matching;
 pub mod origin;
 pub mod policy;
 pub mod read;
+pub mod repair_setting;
 pub mod trigger;
 pub mod yaml;
 
@@ -473,6 +474,11 @@ impl Default for DiskSettings {
 }
 
 impl DiskSettings {
+    /// Whether the mode is `report` or `check` by choice, and not because of a mistake.
+    pub fn is_only_checked(&self) -> bool {
+        matches!(self.mode, Mode::Report | Mode::Check) && self.forbidden_by.is_none()
+    }
+
     fn apply(&mut self, keys: &DiskKeys) {
         set(&mut self.mode, keys.mode);
         set(&mut self.krbd_features, keys.krbd_features);

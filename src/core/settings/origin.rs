@@ -38,7 +38,7 @@ pub struct SwitchedOff {
 /// What a layer was read from.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct LayerSource {
-    file: String,
+    pub file: String,
     version: FileVersion,
 }
 

@@ -12,12 +12,14 @@
 //! | says what the hook would do | [`Policy::would_act`] | the only ones that are read |
 //! | is any other command | as it is | read, and never changed |
 //!
-//! The second judges its survey with [`Policy::as_if_acting`].
+//! The second judges its survey with [`Policy::as_if_acting`]. After a start has failed, `start`
+//! also reads the disks in the third way, to see whether they need a repair.
 
 use crate::facts::boot::Starter;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::rbd::findings::Code;
+use crate::settings::repair_setting::RepairSetting;
 use crate::settings::trigger::{Trigger, WhichStart};
 use crate::settings::{DiskSettings, GuestSettings, Mode, Problem, Settings};
 use std::collections::BTreeSet;
@@ -42,6 +44,8 @@ pub struct Policy {
     /// Whether the task that stops a container holds its lock until this run, its post-stop hook,
     /// has ended.
     pub is_locked_by_stop: bool,
+    /// Where to give the guest `mode: repair`, if it has another mode.
+    pub repair_setting: RepairSetting,
 }
 
 impl Policy {
@@ -59,7 +63,8 @@ impl Policy {
     pub fn of(settings: &Settings, guest: &Guest) -> (Self, Vec<Problem>) {
         let storages: Vec<&str> = guest.disks.iter().map(|disk| disk.storage.as_str()).collect();
         let problems = settings.problems_of(guest.vmid, &storages);
-        (Self::new(settings.for_guest(guest.vmid, storages)), problems)
+        let repair_setting = RepairSetting::of(settings, guest.vmid, &storages);
+        (Self { repair_setting, ..Self::new(settings.for_guest(guest.vmid, storages)) }, problems)
     }
 
     /// Returns the same policy with a different trigger.

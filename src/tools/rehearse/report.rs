@@ -2,12 +2,17 @@
 
 use crate::base::plain::plain;
 use crate::diagnose::start_verdict::Verdict;
+use crate::rbd::findings::Code;
 use crate::report::layout::{self, group_similar, hanging, listed};
 use crate::report::prometheus::{escaped, family, gauge, labels_of};
 use crate::report::text::{count, name, sentence};
 use crate::report::{NOT_CHECKED, coloured, json};
 use crate::tools::rehearse::diagnose::{Cell, Column, RehearsalRow, ReportedFinding};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+/// The most guests that the line about `mode: report` names. More are only counted.
+const NAMED_GUESTS: usize = 5;
 
 /// Formats a summary of `all` rows, a table of the `shown` ones, the errors of nodes that did not
 /// answer, and the findings. `managed` is whether HA manages any guest, in these rows or not.
@@ -46,19 +51,54 @@ pub fn rehearsal_text(
             (format!("{guest} on {nodes}: "), text)
         })
     });
-    let lines: String =
-        silent.chain(reasons).map(|(head, text)| hanging(&head, &text, width) + "\n").collect();
+    let lines = silent.chain(reasons).chain(in_report_mode(shown, columns));
+    let lines: String = lines.map(|(head, text)| hanging(&head, &text, width) + "\n").collect();
     if lines.is_empty() { out } else { out + "\n" + &lines }
 }
 
-/// Each reason and remark of a row with its node.
+/// Returns the head and the text of the one line about `mode: report`, which usually applies to all
+/// guests. `check` says which disks of a guest have that mode.
+fn in_report_mode(rows: &[&RehearsalRow], columns: &[Column]) -> Option<(String, String)> {
+    let mut guests = Vec::new();
+    let mut nodes = BTreeSet::new();
+    let mut are_whole_guests = true;
+    for row in rows {
+        let mut notes = Vec::new();
+        for (column, cell) in columns.iter().zip(&row.cells) {
+            for note in cell.remarks.iter().filter(|it| is_about_report_mode(it)) {
+                nodes.insert(plain(&column.node));
+                notes.push(note);
+            }
+        }
+        if !notes.is_empty() {
+            guests.push(name(row.guest.kind, row.guest.vmid, None));
+            are_whole_guests &= notes.iter().all(|note| note.disk.is_none());
+        }
+    }
+    let guests = match guests.len() {
+        0 => return None,
+        1..=NAMED_GUESTS => listed(guests),
+        many => count(many, "guest"),
+    };
+    let disks = if are_whole_guests { "" } else { "Disks of " };
+    let code = Code::ReportOnly;
+    let text = sentence(None, code.summary(), "", code.name());
+    Some((format!("{disks}{guests} on {}: ", listed(nodes)), text))
+}
+
+fn is_about_report_mode(finding: &ReportedFinding) -> bool {
+    finding.code == Code::ReportOnly.name()
+}
+
+/// Each reason and remark of a row with its node, except for the note about `mode: report`.
 fn reasons<'a>(
     row: &'a RehearsalRow,
     columns: &'a [Column],
 ) -> impl Iterator<Item = (&'a str, &'a ReportedFinding)> {
     let cells = columns.iter().zip(&row.cells);
     cells.flat_map(|(column, cell)| {
-        cell.reasons.iter().chain(&cell.remarks).map(|finding| (column.node.as_str(), finding))
+        let remarks = cell.remarks.iter().filter(|remark| !is_about_report_mode(remark));
+        cell.reasons.iter().chain(remarks).map(|finding| (column.node.as_str(), finding))
     })
 }
 
