@@ -16,15 +16,17 @@ use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The unavailable storages, by storage ID.
 #[derive(Default)]
 pub struct AbsentStorages(BTreeMap<String, Absence>);
 
 impl AbsentStorages {
-    /// Probes all clusters of these guests in parallel. A read error does not count as unavailable.
-    pub fn probe(root: &Root, vmids: &[u32]) -> Self {
-        Self(find_absent_storages(root, vmids).unwrap_or_default())
+    /// Probes all clusters of these guests in parallel, and waits for their monitors for at most
+    /// `limit`. A read error does not count as unavailable.
+    pub fn probe(root: &Root, vmids: &[u32], limit: Duration) -> Self {
+        Self(find_absent_storages(root, vmids, limit).unwrap_or_default())
     }
 
     /// Whether a storage is unavailable and none of these guests is left to repair.
@@ -86,11 +88,22 @@ fn read_disks(root: &Root, vmids: &[u32]) -> Result<BTreeMap<u32, Vec<Disk>>> {
     Ok(disks.collect())
 }
 
-fn find_absent_storages(root: &Root, vmids: &[u32]) -> Result<BTreeMap<String, Absence>> {
+fn find_absent_storages(
+    root: &Root,
+    vmids: &[u32],
+    limit: Duration,
+) -> Result<BTreeMap<String, Absence>> {
     let config = storage::load(root)?;
+    let settings = load_settings(root)?;
     let mut images: BTreeMap<String, Vec<Spec>> = BTreeMap::new();
-    for disk in read_disks(root, vmids)?.into_values().flatten() {
-        images.entry(disk.storage.clone()).or_default().extend(disk.spec());
+    // The monitors get as long as the check of the most patient guest would give them.
+    let mut patience = Duration::ZERO;
+    for (vmid, disks) in read_disks(root, vmids)? {
+        for disk in disks {
+            let own = settings.for_guest(vmid, [&disk.storage]);
+            patience = patience.max(own.connect_timeout.min(own.check_deadline).min(limit));
+            images.entry(disk.storage.clone()).or_default().extend(disk.spec());
+        }
     }
     let (storages, connections): (Vec<_>, Vec<_>) = images
         .keys()
@@ -101,7 +114,7 @@ fn find_absent_storages(root: &Root, vmids: &[u32]) -> Result<BTreeMap<String, A
     let probed = for_each(shared.connections.iter().enumerate(), usize::MAX, |(index, cluster)| {
         let own = || storages.iter().zip(&shared.of).filter(|(_, of)| **of == index);
         let specs = own().filter_map(|(storage, _)| images.get(&storage.id)).flatten();
-        let pools = find_absent_pools(cluster, &specs.cloned().collect::<Vec<_>>());
+        let pools = find_absent_pools(cluster, &specs.cloned().collect::<Vec<_>>(), patience);
         own()
             .filter_map(|(storage, _)| {
                 Some((storage.id.clone(), pools.get(&storage.pool)?.clone()))

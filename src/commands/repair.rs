@@ -8,7 +8,9 @@ use crate::commands::absent_storages::AbsentStorages;
 use crate::commands::cli::{GuestArguments, GuestName, Repair};
 use crate::commands::confirm::{FreshQuorum, confirm};
 use crate::commands::map_options::{has_disk, plan_restorations, restore_planned};
-use crate::commands::{complain, gravest, guests, print_meanwhile, say};
+use crate::commands::{
+    advice_on_mode, allow_and_run, complain, for_display, gravest, guests, print_meanwhile, say,
+};
 use crate::diagnose::rebuild_budget;
 use crate::facts::pve::guest::Disk;
 use crate::flow::deadlines::Deadlines;
@@ -19,13 +21,14 @@ use crate::node::guest::RealGuest;
 use crate::node::many_guests;
 use crate::plan::assessment::{GuestReport, assess};
 use crate::plan::map_options::RestoreReason;
+use crate::plan::withheld_repairs::how_to_allow;
 use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Severity;
 use crate::read::pve::ha;
 use crate::read::pve::node::nodes;
 use crate::read::settings::{load_readable_settings, load_settings};
 use crate::report::json;
-use crate::report::layout::{hanging, listed};
+use crate::report::layout::{comments, hanging, listed};
 use crate::report::text::{self, Detail};
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
@@ -54,9 +57,12 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     let mut exits = Vec::new();
     let mut idle = idle_guests(root, options, &vmids)?;
     let names_several = options.guests.named.len() > 1;
+    let mut begun = since_boot();
     if options.wait_quorum && !(vmids.is_empty() && idle.is_empty()) {
+        let quorum = FreshQuorum::wait(root);
+        begun = since_boot();
         let skipped;
-        (vmids, skipped) = await_guests(root, options, &vmids, &mut idle)?;
+        (vmids, skipped) = await_guests(root, options, quorum, &vmids, &mut idle)?;
         if !skipped.is_empty() && !options.manner.dry_run {
             exits.push(Exit::Stopped);
         }
@@ -64,7 +70,7 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     if options.manner.yes && !options.manner.dry_run {
         own_maps::clear_left(root, None, false);
     }
-    let mut bounds = RepairTimeLimits::new(root, options)?;
+    let mut bounds = RepairTimeLimits::new(root, options, begun)?;
     let mut first = InitialSurvey::take(root, &vmids, options, bounds.left());
     for vmid in vmids {
         if bounds.left().is_some_and(|left| left.is_zero()) {
@@ -102,20 +108,22 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     Ok(gravest(exits))
 }
 
-/// Waits for quorum. Returns the guests to repair, and those skipped because their Ceph is
-/// unavailable. `known` is the list of guests from before quorum. `idle` is read anew, and keeps
-/// only guests whose Ceph is available.
+/// Waits until /etc/pve is in sync. Returns the guests to repair, and those skipped because their
+/// Ceph is unavailable. `known` is the list of guests from before quorum. `idle` is read anew, and
+/// keeps only guests whose Ceph is available.
 fn await_guests(
     root: &Root,
     options: &Repair,
+    quorum: FreshQuorum,
     known: &[u32],
     idle: &mut Vec<u32>,
 ) -> Result<(Vec<u32>, BTreeSet<u32>)> {
-    let quorum = FreshQuorum::wait(root);
     // JSON has a report for every guest, which takes a full check.
     let is_urgent = options.onboot && !options.manner.json;
     let all = [known, &std::mem::take(idle)].concat();
-    let absent = if is_urgent { AbsentStorages::probe(root, &all) } else { Default::default() };
+    let limit = options.deadline.map_or(Duration::MAX, Duration::from_secs);
+    let absent =
+        if is_urgent { AbsentStorages::probe(root, &all, limit) } else { Default::default() };
     if absent.leave_no_work(root, &all) {
         return Ok((Vec::new(), absent.skip_guests(root, known)));
     }
@@ -137,18 +145,19 @@ struct RepairTimeLimits {
 }
 
 impl RepairTimeLimits {
-    fn new(root: &Root, options: &Repair) -> Result<Self> {
+    /// `--deadline` counts from `begun`.
+    fn new(root: &Root, options: &Repair, begun: Duration) -> Result<Self> {
         let limit = options.deadline.map(Duration::from_secs);
         let general = load_settings(root)?.general();
         if let (true, Some(limit)) = (options.onboot, limit) {
-            Watchdog::start(limit + LAST_GRACE, move || {
+            Watchdog::start((begun + limit + LAST_GRACE).saturating_sub(since_boot()), move || {
                 let seconds = (limit + LAST_GRACE).as_secs();
                 errln!("rbd-preflight: gave up after {seconds} s; the hook does the rest");
                 exit_process(Exit::Deadline)
             });
         }
         Ok(Self {
-            end: limit.map(|limit| since_boot() + limit),
+            end: limit.map(|limit| begun + limit),
             rebuilds: options.onboot.then_some(general.rebuild_deadline),
         })
     }
@@ -326,6 +335,9 @@ fn of_guest(
     if options.manner.dry_run {
         if !options.manner.json {
             out!("{}", text::plan(&before, width()));
+            if let Some(allow) = how_to_allow(&before, &session.policy) {
+                out!("{}", comments(&allow_and_run(&allow, "repair", vmid), width()));
+            }
         }
         return Ok(before);
     }
@@ -336,7 +348,7 @@ fn of_guest(
             let limits = SurveyLimits { end, connect_timeout };
             image_meta::remove_outdated_records(&session, &before.survey, limits);
         }
-        show(&before, options);
+        show(&before, &session.policy, options);
         tell_refusal(&before, &session.policy);
         return Ok(before);
     }
@@ -352,7 +364,7 @@ fn of_guest(
     if !options.manner.json && !options.quiet {
         print_meanwhile("\n");
     }
-    show(&after, options);
+    show(&after, &session.policy, options);
     Ok(after)
 }
 
@@ -368,7 +380,7 @@ fn tell_refusal(report: &GuestReport, policy: &Policy) {
     }
 }
 
-fn show(report: &GuestReport, options: &Repair) {
+fn show(report: &GuestReport, policy: &Policy, options: &Repair) {
     if options.quiet {
         for finding in report.findings.iter().filter(|finding| finding.severity > Severity::Warning)
         {
@@ -376,7 +388,11 @@ fn show(report: &GuestReport, options: &Repair) {
             say(&head, &text::finding_line(finding));
         }
     } else if !options.manner.json {
-        print_meanwhile(&text::outcome(report, detail(options), width()));
+        print_meanwhile(&text::outcome(&for_display(report), detail(options), width()));
+        if let Some(advice) = advice_on_mode(report, policy) {
+            print_meanwhile("\n");
+            say("", &advice);
+        }
     }
 }
 
@@ -386,7 +402,8 @@ fn detail(options: &Repair) -> Detail {
 
 fn question(report: &GuestReport, options: &Repair) -> String {
     let width = super::stderr_width();
-    let mut lines = text::outcome(report, detail(options), width) + "\nThis will be done:\n";
+    let outcome = text::outcome(&for_display(report), detail(options), width);
+    let mut lines = outcome + "\nThis will be done:\n";
     for planned in &report.actions {
         lines += &(hanging("  ", &text::action(planned), width) + "\n");
     }

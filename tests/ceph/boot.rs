@@ -8,10 +8,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use std::io::Write;
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 const UNIT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/rbd-preflight-boot.service");
@@ -288,18 +289,63 @@ fn a_ceph_that_is_away_holds_guests_up_for_less_than_three_seconds() {
     assert_ends_early(&node, "too few of the pool's OSDs are up");
 }
 
+/// Starts a listener that sends a banner but accepts no client, like a monitor without quorum.
+/// The channel gets a message for each connection.
+fn monitor_without_quorum() -> (SocketAddr, Receiver<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let (sender, connections) = channel();
+    std::thread::spawn(move || {
+        let greet = |mut stream: TcpStream| stream.write_all(b"ceph v2\n").map(|()| stream);
+        for stream in listener.incoming().flatten().flat_map(greet) {
+            let _ = stream.shutdown(Shutdown::Write);
+            let _ = sender.send(());
+        }
+    });
+    (address, connections)
+}
+
+/// The second node that comes back brings quorum, and an election of the monitors. No OSD runs yet.
+#[test]
+fn a_cluster_is_judged_when_its_monitors_have_ended_their_election() {
+    let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
+    let real = node.lab.ceph(&["mon", "dump", "--format", "json"]);
+    let real: Value = serde_json::from_str(&real).unwrap();
+    let real = real["mons"][0]["public_addrs"]["addrvec"][0]["addr"].as_str().unwrap();
+    let [(one, connections), (other, _)] = [(); 2].map(|()| monitor_without_quorum());
+    node.storage("electing", &format!("monhost {real} {one} {other}; pool rbd"));
+    node.vm(vmid, &format!("onboot: 1\nscsi0: electing:vm-{vmid}-disk-0\n"));
+    node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 40\ncheck_deadline: 40\n");
+    has_quorum_already(&node);
+    node.lab.pause("all");
+    let mut boot = Boot::begin(&node);
+    connections.recv_timeout(HANG).unwrap();
+    // This is longer than a cluster has to show signs of life.
+    std::thread::sleep(Duration::from_secs(3));
+    node.lab.resume("mon");
+    wait_until("the end of the boot unit's command", HANG, || !boot.runs());
+    let skipped = format!("osd.0 did not answer within 2 s; guest {vmid} is not checked now\n");
+    assert!(boot.log().ends_with(&skipped), "{}", boot.log());
+}
+
+/// The guests are not checked after that wait, which would double it.
+#[test]
+fn monitors_whose_election_does_not_end_are_waited_for_once() {
+    let (node, vmid) = (Node::new(), new_vmid());
+    let (monitor, _) = monitor_without_quorum();
+    node.storage("electing", &format!("monhost {monitor}; pool rbd"));
+    node.vm(vmid, &format!("onboot: 1\nscsi0: electing:vm-{vmid}-disk-0\n"));
+    node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 1\n");
+    has_quorum_already(&node);
+    let ran = Ran::of(boot_command(&node));
+    assert!(ran.stderr.contains("the monitors did not answer within 3 s"), "{ran:?}");
+    assert_eq!((ran.code, ran.stdout.as_str()), (3, ""), "{ran:?}");
+}
+
 #[test]
 fn one_monitor_of_three_is_a_ceph_that_is_away() {
     let node = Node::new();
-    // Like a monitor without quorum, this listener sends a banner but accepts no client.
-    let lonely = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = lonely.local_addr().unwrap();
-    std::thread::spawn(move || {
-        let greet = |mut stream: TcpStream| stream.write_all(b"ceph v2\n").map(|()| stream);
-        for stream in lonely.incoming().flatten().flat_map(greet) {
-            let _ = stream.shutdown(Shutdown::Write);
-        }
-    });
+    let (address, _) = monitor_without_quorum();
     node.storage("away", &format!("monhost {address} 127.0.0.2:1 127.0.0.3:1; pool rbd"));
     let vmid = new_vmid();
     node.vm(vmid, &format!("onboot: 1\nscsi0: away:vm-{vmid}-disk-0\n"));

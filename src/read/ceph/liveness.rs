@@ -4,7 +4,8 @@
 //! every daemon sends its banner as soon as it accepts a connection, so a slow cluster shows signs
 //! of life long before it serves an image.
 //!
-//! Monitors in an election and OSDs whose placement groups are peering also send their banner.
+//! Monitors in an election also send their banner. The probe waits for them, and the two seconds
+//! begin again when they answer. OSDs whose placement groups are peering send their banner too.
 //! Such a cluster counts as slow, and can hold up the boot for up to `connect_timeout`.
 
 use crate::facts::ceph::mon_probe::{ProbeAnswer, Protocol};
@@ -40,6 +41,8 @@ const SAMPLES: usize = 16;
 pub enum Absence {
     /// Authentication has not succeeded, and too few monitors for a quorum sent a banner.
     NoMajority,
+    /// Enough monitors sent a banner, but they did not answer a request within this time.
+    MonitorsLate(Duration),
     /// `ceph osd pause`.
     Paused,
     /// A placement group has fewer OSDs than the pool's `min_size`.
@@ -50,19 +53,27 @@ pub enum Absence {
 }
 
 /// Returns the unavailable pools among those of `images`. A pool that could not be probed is not
-/// included.
-pub fn find_absent_pools(connection: &Connection, images: &[Spec]) -> BTreeMap<String, Absence> {
-    probe_pools(connection, images).unwrap_or_default()
+/// included. Monitors that show signs of life get `patience` more time to answer.
+pub fn find_absent_pools(
+    connection: &Connection,
+    images: &[Spec],
+    patience: Duration,
+) -> BTreeMap<String, Absence> {
+    probe_pools(connection, images, patience).unwrap_or_default()
 }
 
-fn probe_pools(connection: &Connection, images: &[Spec]) -> Option<BTreeMap<String, Absence>> {
-    let until = Instant::now() + LIMIT;
+fn probe_pools(
+    connection: &Connection,
+    images: &[Spec],
+    patience: Duration,
+) -> Option<BTreeMap<String, Absence>> {
+    let mut until = Instant::now() + LIMIT;
     let (sender, receiver) = channel();
     let own = connection.clone();
     let samples = sample(images);
     in_background(move || {
         // Ceph's own timeout must come after ours.
-        let Ok(cluster) = open_own(&own, 2 * LIMIT) else { return };
+        let Ok(cluster) = open_own(&own, 2 * LIMIT + patience) else { return };
         let _ = sender.send(read_needs(&cluster, samples));
     })?;
     // A healthy cluster answers within this time, so its monitors need not be probed.
@@ -71,10 +82,15 @@ fn probe_pools(connection: &Connection, images: &[Spec]) -> Option<BTreeMap<Stri
         let monitors = group_monitors(monitor_hosts(connection)).unwrap_or_default();
         let greetings = probe_until(monitors.values().flatten().flatten().copied(), until)?;
         answer = receiver.recv_timeout(until.saturating_duration_since(Instant::now()));
-        let is_late = matches!(answer, Err(RecvTimeoutError::Timeout));
-        if is_late && lacks_majority(&monitors, &greetings.try_iter().collect()) {
-            let pools = images.iter().map(|image| (image.pool.clone(), Absence::NoMajority));
-            return Some(pools.collect());
+        if matches!(answer, Err(RecvTimeoutError::Timeout)) {
+            if lacks_majority(&monitors, &greetings.try_iter().collect()) {
+                return Some(all_absent(images, &Absence::NoMajority));
+            }
+            answer = receiver.recv_timeout(patience);
+            if matches!(answer, Err(RecvTimeoutError::Timeout)) {
+                return Some(all_absent(images, &Absence::MonitorsLate(LIMIT + patience)));
+            }
+            until = Instant::now() + LIMIT;
         }
     }
     let needs = answer.ok()??;
@@ -90,6 +106,10 @@ fn probe_pools(connection: &Connection, images: &[Spec]) -> Option<BTreeMap<Stri
     }
     let absent = |(pool, need)| Some((pool, judge_pool(need, &greeted)?));
     Some(needs.into_iter().filter_map(absent).collect())
+}
+
+fn all_absent(images: &[Spec], absence: &Absence) -> BTreeMap<String, Absence> {
+    images.iter().map(|image| (image.pool.clone(), absence.clone())).collect()
 }
 
 /// Starts a thread that is left behind if it hangs. Returns `None` if none can be started.
@@ -218,6 +238,9 @@ impl fmt::Display for Absence {
         match self {
             Self::NoMajority => {
                 write!(f, "too few monitors for a quorum answered within {seconds} s")
+            }
+            Self::MonitorsLate(waited) => {
+                write!(f, "the monitors did not answer within {} s", waited.as_secs())
             }
             Self::Paused => f.write_str("the cluster is paused"),
             Self::OsdsDown => f.write_str("too few of the pool's OSDs are up"),
