@@ -16,8 +16,9 @@
 # - While a file is not valid YAML, the tool repairs nothing, and uses the file's last valid version. It still obeys a
 # `mode: off` or an `ignore` in the broken file. If there is no valid version, it uses the lines that it can read.
 
-# What the hook and the services may do:
-# - `off`: They do nothing.
+# What the hook, the services and the commands `repair` and `start` may do. They only repair a disk in the mode `repair`.
+# To allow that for one guest, set the mode in that guest's section, as in `guests: {516: {mode: repair}}`.
+# - `off`: Nothing is checked, unless you name the guest in `rbd-preflight check`.
 # - `report`: The hook checks the disks for at most 5 seconds, and only logs what it would have done. It changes
 # nothing, defers no start, and lets the guest start even with `on_error: block`.
 # - `check`: No disk is changed, but the hook refuses a start that would fail or put data at risk. If Ceph comes up late

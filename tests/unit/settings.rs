@@ -2,9 +2,10 @@
 //! repairs.
 
 use crate::vectors::processor_time;
-use rbd_preflight::rbd::findings::Code;
+use rbd_preflight::rbd::findings::{Advice, Code};
 use rbd_preflight::read::settings::{load_readable_settings, load_settings};
 use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::settings::repair_setting::RepairSetting;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, NODE_FILE, Settings};
 use rbd_preflight::sys::root::Root;
 use serde_json::{Value, json};
@@ -576,17 +577,94 @@ fn a_file_beyond_the_limits_is_refused_at_once() {
     assert!(error.to_string().contains("larger than 1048576 bytes"), "{error}");
 }
 
-/// The comments in a release's own config.yaml describe that release. Runs postinst with its paths
-/// moved into a directory.
+/// Makes the edit that the advice describes, in the cluster's file or in the node's.
+fn follow(advice: &Advice, files: &mut [String; 2]) {
+    let sentence = advice.text();
+    let quoted = sentence.split('`').nth(1).unwrap();
+    let text = &mut files[usize::from(sentence.ends_with(NODE_FILE))];
+    *text = match advice {
+        Advice::AllowRepairs { .. } => format!("{text}\n{quoted}\n"),
+        Advice::AllowRepairsUnderGuests { .. } => {
+            text.replace("guests:\n", &format!("guests:\n  {quoted}\n"))
+        }
+        _ => text
+            .replace("    mode: check\n", "")
+            .replace("  516:\n", &format!("  516:\n    {quoted}\n")),
+    };
+}
+
+#[test]
+fn the_advised_edit_allows_repairs_for_one_guest_and_is_no_mistake() {
+    let parse = |[cluster, node]: &[String; 2]| {
+        Settings::parse([(CLUSTER_FILE, cluster.as_str()), (NODE_FILE, node.as_str())])
+    };
+    let storages = ["a", "b"];
+    for files in [
+        ["mode: report", ""],
+        ["", "mode: check"],
+        ["mode: report\nguests:\n  517:\n    mode: repair\n", ""],
+        ["guests:\n  516:\n    mode: check\n", ""],
+        ["mode: report\nguests:\n  516:\n    deadline: 5\n", "deadline: 9"],
+        ["guests:\n  516:\n    mode: repair\n", "mode: report"],
+        ["mode: report", "storages: {b: check}"],
+        ["mode: report", "storages: {b: repair}"],
+    ] {
+        let mut files = files.map(str::to_owned);
+        let before = parse(&files);
+        follow(&RepairSetting::of(&before, 516, &storages).advice(516), &mut files);
+        let after = parse(&files);
+        assert_eq!(after.problems(), [], "{files:?}");
+        for storage in storages.map(Some) {
+            assert_eq!(after.mode_of(516, storage), Mode::Repair, "{files:?}");
+            assert_eq!(after.mode_of(518, storage), before.mode_of(518, storage), "{files:?}");
+        }
+    }
+}
+
+/// Returns postinst with its paths moved into the current directory.
+fn postinst_in_a_directory() -> String {
+    let mut script = include_str!("../../packaging/debian/rbd-preflight.postinst").to_owned();
+    for path in ["/etc/", "/usr/share/", "/run/", "/var/"] {
+        script = script.replace(path, &format!(".{path}"));
+    }
+    script
+}
+
+#[test]
+fn the_installation_suggests_a_mode_only_if_none_is_set() {
+    let wants = "./etc/systemd/system/multi-user.target.wants";
+    let enable = format!("mkdir -p {wants}; ln -s unit {wants}/rbd-preflight-boot.service");
+    // The program itself is not needed here.
+    let script = postinst_in_a_directory()
+        .replace("#DEBHELPER#", &enable)
+        .replace("attempt rbd-preflight", "true");
+    for (file, text, is_suggested) in [
+        (CLUSTER_FILE, "guests:\n  516:\n    mode: off\n", true),
+        (CLUSTER_FILE, "\nmode: report\n", false),
+        (NODE_FILE, "mode: check\n", false),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let shipped = include_str!("../../packaging/config.yaml");
+        for (file, text) in [("/usr/share/rbd-preflight/config.yaml", shipped), (file, text)] {
+            std::fs::create_dir_all(root.path(file).parent().unwrap()).unwrap();
+            std::fs::write(root.path(file), text).unwrap();
+        }
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", &script, "postinst", "configure"]).current_dir(directory.path());
+        let said = String::from_utf8(command.output().unwrap().stdout).unwrap();
+        assert!(said.contains("install it on every node"), "{said}");
+        assert_eq!(said.contains("`mode: report`"), is_suggested, "{said}");
+    }
+}
+
+/// The comments in a release's own config.yaml describe that release.
 #[test]
 fn an_upgrade_replaces_settings_that_nobody_has_edited() {
     let shipped = include_str!("../../packaging/config.yaml");
     let directory = tempfile::tempdir().unwrap();
     let root = Root::new(directory.path());
-    let mut script = include_str!("../../packaging/debian/rbd-preflight.postinst").to_owned();
-    for path in ["/etc/", "/usr/share/", "/run/", "/var/"] {
-        script = script.replace(path, &format!(".{path}"));
-    }
+    let script = postinst_in_a_directory();
     for made in ["/etc/rbd-preflight", "/usr/share/rbd-preflight"] {
         std::fs::create_dir_all(root.path(made)).unwrap();
     }
