@@ -18,6 +18,12 @@ const ONLY_SHOWS: &str = "it changes nothing";
 const STARTED_BY_THE_TOOL: Proof =
     Test("kernel/before_hook", "a_guest_that_was_already_stopped_is_named_and_started_by_the_tool");
 
+const CURED_IN_MODE_REPORT: Proof =
+    Test("kernel/before_hook", "in_mode_report_the_line_that_start_prints_cures_the_incident");
+
+const SETTINGS_ARE_EDITED: Proof =
+    Test("unit/settings", "the_advised_edit_allows_repairs_for_one_guest_and_is_no_mistake");
+
 const HALF_BROKEN: &str = "ceph/placement/half_broken";
 
 const OSDS_COME_BACK: Proof = Test(HALF_BROKEN, "osds_that_are_down_or_kept_down_are_named");
@@ -307,10 +313,11 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("UnmapDeadClient", Test("kernel/incident", "leftovers_of_the_dead_client_are_unmapped")),
     ("StartByTool", STARTED_BY_THE_TOOL),
     ("StartByToolIfItFails", STARTED_BY_THE_TOOL),
-    (
-        "StartByHand",
-        Test("kernel/before_hook", "mode_report_names_the_incident_and_its_advice_works"),
-    ),
+    ("StartByHand", CURED_IN_MODE_REPORT),
+    ("AllowAndRun", CURED_IN_MODE_REPORT),
+    ("AllowRepairs", SETTINGS_ARE_EDITED),
+    ("AllowRepairsUnderGuests", SETTINGS_ARE_EDITED),
+    ("AllowRepairsInSection", SETTINGS_ARE_EDITED),
     ("StartBesideDeadClient", STARTED_BY_THE_TOOL),
     (
         "RestoreMapOptions",

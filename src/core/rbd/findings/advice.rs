@@ -284,9 +284,21 @@ advice! {
     StartByToolIfItFails { vmid } Anytime
         "If its next start fails, use `rbd-preflight start {vmid}`";
     StartByHand { vmid, mode } Anytime
-        "With `mode: {mode}`, rbd-preflight repairs nothing. If the guest does not start, run the \
-            commands that `rbd-preflight check {vmid}` shows and start it again, or give it \
-            `mode: repair` and use `rbd-preflight start {vmid}`";
+        "With `mode: {mode}`, rbd-preflight repairs nothing. If the guest does not start, give it \
+            `mode: repair` as `rbd-preflight check {vmid}` explains, and use `rbd-preflight start \
+            {vmid}`";
+    // For a guest whose mode withholds repairs, by what the settings file has already.
+    AllowRepairs { vmid, file } Anytime
+        "To allow repairs on all disks of this guest, add the line `guests: {{{vmid}: {{mode: \
+            repair}}}}` to {file}";
+    AllowRepairsUnderGuests { vmid, file } Anytime
+        "To allow repairs on all disks of this guest, add `{vmid}: {{mode: repair}}` under \
+            `guests` in {file}";
+    AllowRepairsInSection { vmid, file } Anytime
+        "To allow repairs on all disks of this guest, set `mode: repair` in the section of guest \
+            {vmid} in {file}";
+    AllowAndRun { allow, command, vmid } Anytime
+        "{allow}. Then run `rbd-preflight {command} {vmid}`";
     StartBesideDeadClient Anytime
         "while the client is dead, start these guests with `rbd-preflight start VMID`, or without \
             `mode: repair`, as `rbd-preflight check VMID` says";
