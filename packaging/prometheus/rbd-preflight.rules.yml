@@ -3,7 +3,8 @@
 groups:
   - name: rbd-preflight
     rules:
-      # Of guests that run, too: they will not start again. Not while a task, such as a long clone or restore, explains it.
+      # Of guests that run, too: they will not start again. A guest has the note `task-running` only while a task,
+      # such as a long clone or restore, explains everything that stops its start.
       - alert: RbdGuestCannotStart
         expr: >-
           max by (instance, node, vmid, verdict) (rbd_preflight_guest_verdict{verdict=~"blocked|refused"}) == 1

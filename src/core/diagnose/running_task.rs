@@ -11,12 +11,15 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Variant};
 
-/// Replaces the advice of the findings that a running task explains, and adds a note on that task.
+/// Replaces the advice of the findings that a running task explains. Adds a note on that task only
+/// if nothing else stops the start, because the note silences the alert `RbdGuestCannotStart`.
 pub(super) fn fit_advice(survey: &Survey, findings: &mut Vec<Finding>) {
     let tasks = &survey.node.running_tasks;
     let mut explaining = None;
+    let mut is_blocked_anyway = false;
     for finding in findings.iter_mut() {
         let Some(task) = tasks.iter().find(|task| explains(survey, task, finding)) else {
+            is_blocked_anyway |= blocks_after_task(finding);
             continue;
         };
         explaining = Some(task);
@@ -26,10 +29,21 @@ pub(super) fn fit_advice(survey: &Survey, findings: &mut Vec<Finding>) {
         finding.remedy.commands.clear();
         finding.remedy.unrepaired = None;
     }
+    if is_blocked_anyway {
+        return;
+    }
     let of_lock = survey.guest.locked().and(tasks.first());
     if let Some(task) = explaining.or(of_lock) {
         findings.push(Finding::new(Code::TaskRunning, task.to_string()));
     }
+}
+
+/// Whether a finding that no task explains still keeps the guest down when the task has ended. The
+/// task removes the config's lock, and the hook makes the automatic repairs.
+fn blocks_after_task(finding: &Finding) -> bool {
+    finding.stops()
+        && finding.code != Code::GuestLocked
+        && finding.remedy.kind != RemedyKind::Automatic
 }
 
 fn explains(survey: &Survey, task: &RunningTask, finding: &Finding) -> bool {
@@ -39,6 +53,8 @@ fn explains(survey: &Survey, task: &RunningTask, finding: &Finding) -> bool {
         Code::InUseElsewhere => has_all_clients(survey, task, disk),
         Code::MappingBusy | Code::MappingLeftover => has_all_holders(survey, task, disk),
         Code::LockStale => !finding.is_told_as(&Variant::LockOfFencedOwner),
+        // A restore deletes the guest's disks first, and replaces its config last.
+        Code::ImageMissing => survey.guest.locked() == Some("create"),
         // No task explains a client that is fenced, or has been without its watch for long.
         Code::DiskDead => finding.is_told_as(&Variant::WatchLostJustNow { seconds: String::new() }),
         _ => finding.is_told_as(&Variant::NotOpenInQemu),
@@ -75,3 +91,6 @@ fn has_all_holders(survey: &Survey, task: &RunningTask, disk: &DiskFacts) -> boo
 fn may_be_of_task(survey: &Survey, task: &RunningTask, guest: Option<u32>) -> bool {
     guest.is_none() || guest == task.vmid || guest == Some(survey.guest.vmid)
 }
+
+#[cfg(test)]
+mod tests;

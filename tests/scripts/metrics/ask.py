@@ -22,6 +22,8 @@ PATIENCE = 180
 # stay pending for as long as their rule waits.
 FIRING = {"RbdRunningGuestDiskDead", "RbdNodeClientDead"}
 PENDING = {"RbdGuestCannotStart", "RbdGuestsUnread"}
+# The guests on which a task is working.
+BACKED_UP, CLONE = "170", "171"
 
 
 def get(path, **query):
@@ -88,6 +90,21 @@ def alerts():
     there = all(states[name] == "firing" for name in FIRING)
     there = there and all(states[name] in ("pending", "firing") for name in PENDING)
     return rules if there else None
+
+
+def wrong_start_alerts():
+    """Checks the two guests that cannot start while a task runs: it explains only the clone's state."""
+    def vmids(query):
+        return {sample["metric"]["vmid"] for sample in get("query", query=query)["result"]}
+
+    stopped = vmids('rbd_preflight_guest_verdict{verdict=~"blocked|refused"} == 1')
+    alerted = wait("the samples of RbdGuestCannotStart", lambda: vmids('ALERTS{alertname="RbdGuestCannotStart"}'))
+    wrong = [f"guest {vmid} could start" for vmid in (BACKED_UP, CLONE) if vmid not in stopped]
+    if BACKED_UP not in alerted:
+        wrong.append(f"a backup silences the alert for guest {BACKED_UP}, whose key is wrong")
+    if CLONE in alerted:
+        wrong.append(f"the live clone {CLONE} raises an alert")
+    return wrong
 
 
 # ---- the picture ----
@@ -227,6 +244,8 @@ for panel, asked in questions():
 if empty:
     sys.exit("\n".join(empty))
 rules = wait(f"the alerts {sorted(FIRING)}, and {sorted(PENDING)} to come", alerts)
+if wrong := wrong_start_alerts():
+    sys.exit("\n".join(wrong))
 print(f"   {sum(len(asked) for _, asked in questions())} questions of {len(answered)} panels, {len(rules)} rules, {len(known)} metrics")
 if options.picture:
     with open(options.picture, "w") as file:
