@@ -13,10 +13,11 @@ use crate::journal::permit::Permit;
 use crate::journal::unrecorded::DelegatedTask;
 use crate::rbd::spec::Spec;
 use crate::read::gather::{GuestSurveyOptions, resurvey_node, survey_guest};
+use crate::read::pve::active_tasks::TasksBeforeSurvey;
 use crate::read::pve::load::{PinnedConfig, load};
 use crate::read::pve::start_trigger::is_below_ha;
 use crate::read::pve::storage::{self, StorageConfig};
-use crate::read::pve::{active_tasks, cluster_tasks, snippet};
+use crate::read::pve::{cluster_tasks, snippet};
 use crate::read::settings::{load_settings, warn_of};
 use crate::read::{exclusive_open, krbd};
 use crate::settings::policy::Policy;
@@ -108,8 +109,11 @@ impl GuestSession {
 
     /// Reads the guest again, but not its images; `None` if its config has changed.
     pub fn resurvey_node(&self, seen: &Survey) -> Result<Option<Survey>> {
-        Ok(resurvey_node(&self.root, seen, self.policy.start, self.pinned.as_ref())?
-            .map(|survey| self.in_situation(survey)))
+        let survey = resurvey_node(&self.root, seen, self.policy.start, self.pinned.as_ref())?;
+        let Some(mut survey) = survey else { return Ok(None) };
+        // The images were read while these tasks ran.
+        survey.node.running_tasks.clone_from(&seen.node.running_tasks);
+        Ok(Some(self.in_situation(survey)))
     }
 
     /// Reads the guest and all its images, or `only` one.
@@ -139,8 +143,17 @@ impl GuestSession {
                 && is_below_ha(&self.root, std::os::unix::process::parent_id()),
             off: &off,
         };
-        let survey = survey_guest(&self.root, self.guest.vmid, &options)?;
-        let survey = self.in_situation(survey);
+        let tasks = match self.policy.trigger {
+            Trigger::ByHand => Some(TasksBeforeSurvey::read(&self.root)),
+            _ => None,
+        };
+        let mut survey = self.in_situation(survey_guest(&self.root, self.guest.vmid, &options)?);
+        // Under such a lock nothing is repaired anyway, so the tasks can only change the advice.
+        let forbids_changes =
+            self.task_lock(&survey).is_some_and(|lock| !HARMLESS_LOCKS.contains(&lock));
+        if let (Some(tasks), true) = (tasks, forbids_changes) {
+            tasks.add_running_tasks(&self.root, &mut survey);
+        }
         // A timeout shorter than `connect_timeout` does not prove that the cluster is down.
         Ok(if limit < usual { survey.timeouts_are_ours() } else { survey })
     }
@@ -160,18 +173,17 @@ impl GuestSession {
             survey.forget_task(self.guest.vmid);
         }
         exclusive_open::probe_exclusive_opens(&self.root, std::slice::from_mut(&mut survey));
-        let guest = &survey.guest;
+        let lock = self.task_lock(&survey);
+        survey.node.lock_task =
+            lock.map(|lock| cluster_tasks::find_lock_task(&self.root, &survey.guest, lock));
+        survey
+    }
+
+    /// Returns the lock in the guest's config, if a task sets it and it stops a start to come.
+    fn task_lock<'a>(&self, survey: &'a Survey) -> Option<&'a str> {
         let to_come =
             self.policy.trigger.foresees_pve() && survey.node.running != Reading::Known(true);
-        let lock = guest.locked().filter(|lock| to_come && config_lock::is_of_task(lock));
-        survey.node.lock_task =
-            lock.map(|lock| cluster_tasks::find_lock_task(&self.root, guest, lock));
-        // Under such a lock nothing is repaired anyway, so the tasks can only change the advice.
-        let forbids_changes = lock.is_some_and(|lock| !HARMLESS_LOCKS.contains(&lock));
-        if forbids_changes && self.policy.trigger == Trigger::ByHand {
-            active_tasks::add_running_tasks(&self.root, &mut survey);
-        }
-        survey
+        survey.guest.locked().filter(|lock| to_come && config_lock::is_of_task(lock))
     }
 }
 

@@ -13,6 +13,7 @@ use crate::facts::survey::Survey;
 use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::findings::Code;
+use crate::read::pve::active_tasks::TasksBeforeSurvey;
 use crate::read::pve::node::all_guests;
 use crate::report::layout::hanging;
 use crate::report::many_guests::{self, GuestReports};
@@ -117,7 +118,8 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
             true => all_guests(root)?,
             false => guests::files(root, &options.guests)?,
         };
-        let judge = |survey, policy: &Policy| checker.judge(survey, policy);
+        let tasks = TasksBeforeSurvey::read(root);
+        let judge = |survey, policy: &Policy| checker.judge(survey, &tasks, policy);
         look_at_guests(root, &files, survey_options, &judge)?
     };
     refuse_unmatched_storage(root, &results.reports, options)?;
@@ -198,6 +200,7 @@ fn of_guest(
     let deadline =
         options.deadline.map_or(session.policy.settings.check_deadline, Duration::from_secs);
     let end = time::since_boot() + deadline;
+    let mut tasks = TasksBeforeSurvey::read(root);
     let mut report = assess(session.survey_within(deadline)?, &session.policy);
     let end = end.min(time::since_boot() + DEVICE_CLOSE_WAIT);
     while report.findings.iter().any(Finding::is_held_briefly) && time::since_boot() + PAUSE < end {
@@ -210,9 +213,10 @@ fn of_guest(
     let recheck_in = recheck_in.map(|seconds| Duration::from_secs(seconds) + ROUNDING_MARGIN);
     if let Some(wait) = recheck_in.filter(|wait| *wait < deadline) {
         std::thread::sleep(wait);
+        tasks = TasksBeforeSurvey::read(root);
         report = assess(session.survey_within(deadline)?, &session.policy);
     }
-    let report = checker.judge(report.survey, &policy);
+    let report = checker.judge(report.survey, &tasks, &policy);
     if let Some(file) = &options.save_survey {
         save(file, &report.survey)?;
     }

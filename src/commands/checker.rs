@@ -6,7 +6,7 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::survey::{BeyondDisks, ModeOff, Survey};
 use crate::node::files::NodeFiles;
 use crate::plan::assessment::{GuestReport, assess};
-use crate::read::pve::active_tasks::add_running_tasks;
+use crate::read::pve::active_tasks::TasksBeforeSurvey;
 use crate::read::pve::node::{GuestFile, guests_of_node};
 use crate::read::pve::storage;
 use crate::read::settings::load_readable_settings;
@@ -30,14 +30,19 @@ impl<'a> Checker<'a> {
         Self { root, despite_mode, files: NodeFiles::for_report(root), node: OnceCell::new() }
     }
 
-    pub fn judge(&self, mut survey: Survey, policy: &Policy) -> GuestReport {
+    pub fn judge(
+        &self,
+        mut survey: Survey,
+        tasks: &TasksBeforeSurvey,
+        policy: &Policy,
+    ) -> GuestReport {
         let Survey { guest, node, .. } = &survey;
         let is_to_start =
             guest.node == node.name && node.running == Reading::Known(false) && !guest.template;
         if is_to_start && (self.despite_mode || policy.settings.mode != Mode::Off) {
             survey.node.beyond_disks = self.beyond_disks(guest).unwrap_or_default();
         }
-        add_running_tasks(self.root, &mut survey);
+        tasks.add_running_tasks(self.root, &mut survey);
         if self.despite_mode {
             survey.checked_despite = self.modes_off(survey.guest.vmid, policy);
         }
