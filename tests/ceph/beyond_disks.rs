@@ -181,6 +181,12 @@ fn a_failure_that_is_over_or_not_the_guests_own_is_not_quoted() {
         task(&node, 60, kind, vmid, log);
         assert_eq!(is_quoted(vmid), stays, "{kind}: {log}");
     }
+    // A second start has found the QEMU that the first one left behind.
+    let vmid = failed("");
+    let timeout = "TASK ERROR: start failed: command 'kvm' failed: got timeout\n";
+    task(&node, 120, "qmstart", vmid, timeout);
+    task(&node, 60, "qmstart", vmid, "TASK ERROR: VM 5 already running\n");
+    assert!(is_quoted(vmid));
     assert!(is_quoted(failed(&format!("meta: creation-qemu=10.1.2,ctime={}\n", now() - 900))));
     assert!(!is_quoted(failed(&format!("meta: creation-qemu=10.1.2,ctime={}\n", now() - 60))));
 

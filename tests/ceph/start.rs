@@ -426,6 +426,25 @@ fn a_qemu_that_hangs_after_its_start_has_timed_out_is_no_running_vm() {
     assert!(ran.stderr.contains("has left a QEMU process that does not answer"), "{ran:?}");
 }
 
+/// The fake QEMU has no socket, so it answers as little as a busy one. An administrator who repeats
+/// `qm start` leaves a failed task each time.
+#[test]
+fn a_start_that_finds_the_vm_running_says_nothing_about_its_qemu() {
+    for (hangs, code, said) in [(false, 0, "is already running"), (true, 3, "has left a QEMU")] {
+        let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+        if hangs {
+            node.write(&format!("/fakes.hang/{vmid}"), "");
+        }
+        let line = format!(
+            "for try in 1 2 3 4 5 6 7; do qm start {vmid}; done >/dev/null 2>&1
+            rbd-preflight start {vmid} --yes 2>&1"
+        );
+        let ran = in_shell(&node, &line);
+        stop(&node, vmid);
+        assert!(ran.code == code && ran.stdout.contains(said), "{ran:?}");
+    }
+}
+
 /// The stand-in does what the manager does when it places a guest on another node.
 #[test]
 fn a_guest_that_ha_has_started_on_another_node_is_running() {

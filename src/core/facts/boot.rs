@@ -1,6 +1,7 @@
 //! The inputs for deciding deferred starts: systemd units, tasks and guests. All times are measured
 //! from boot.
 
+use crate::facts::pve::task::is_turned_away;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -24,6 +25,11 @@ pub struct TaskFacts {
 }
 
 impl TaskFacts {
+    /// Whether it is a start of this guest that may have launched a process.
+    pub fn may_have_launched(&self, vmid: u32) -> bool {
+        self.kind == TaskKind::Start(vmid) && !self.status.is_turned_away()
+    }
+
     /// Whether it is a bulk start that may still start guests. A stop does not end one at once: it
     /// logs the signal, and continues with the next guest until it is killed five seconds later.
     pub fn may_start_guests(&self) -> bool {
@@ -53,6 +59,13 @@ pub enum TaskStatus {
     Failed(String),
     /// The task was stopped or killed.
     Stopped,
+}
+
+impl TaskStatus {
+    /// Whether a start with this status has ended before it launched anything.
+    pub fn is_turned_away(&self) -> bool {
+        matches!(self, Self::Failed(error) if is_turned_away(error))
+    }
 }
 
 /// A guest of this node.

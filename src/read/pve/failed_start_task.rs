@@ -2,6 +2,7 @@
 
 use crate::facts::pve::perl::lossy;
 use crate::facts::pve::start_requirements::FailedStartTask;
+use crate::facts::pve::task::is_already_running;
 use crate::read::pve::config::parse_config;
 use crate::read::pve::node::GuestFile;
 use crate::read::pve::task_log::{Task, Tasks, modified};
@@ -17,11 +18,17 @@ const HISTORY_RESET_TASKS: [&str; 4] = ["create", "restore", "destroy", "migrate
 /// A start that failed inside a backup has no start task, so it is not found.
 pub fn failed_start_task(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<FailedStartTask> {
     let is_last = |task: &&Task| task.is_start(file.vmid) || is_new_beginning(task);
-    let task = tasks.latest_of(file.vmid).find(is_last).filter(|task| task.is_start(file.vmid))?;
+    let mut latest = tasks.latest_of(file.vmid).filter(is_last).peekable();
+    let had_process = latest.peek().is_some_and(|task| has_found_process(task));
+    let task = latest.find(|task| !has_found_process(task))?;
+    if !task.is_start(file.vmid) {
+        return None;
+    }
     let log = task.log().filter(|log| !task.was_stopped(log))?;
     let error = log.error.as_deref()?;
-    // In both cases the guest was running at the time.
-    let was_running = error.ends_with(" already running") || log.is_of_migration();
+    // A start that times out can leave its QEMU behind. After any other failure, a process shows
+    // that the guest has run since. The target of a migration starts a guest that runs elsewhere.
+    let was_running = had_process && !error.ends_with("got timeout") || log.is_of_migration();
     // `check` evaluates our own hook's reasons again anyway.
     if was_running || log.own_refusal().is_some() {
         return None;
@@ -38,6 +45,11 @@ pub fn failed_start_task(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option
         log: task.path().display().to_string(),
         config_changed: ended.zip(written).is_some_and(|(ended, written)| written > ended),
     })
+}
+
+/// Whether a start has failed only because the guest had a process already.
+fn has_found_process(task: &Task) -> bool {
+    task.log().and_then(|log| log.error).is_some_and(|error| is_already_running(&error))
 }
 
 fn is_new_beginning(task: &Task) -> bool {

@@ -245,7 +245,9 @@ impl Tasks {
     /// running. A backup or rollback starts a guest without a start task, and such a start counts
     /// as having failed immediately.
     pub fn start_failed_at(&self, vmid: u32, allowed_at: Duration) -> Option<Duration> {
-        let is_earlier_start = |task: &Task| task.is_start(vmid) && task.begun <= allowed_at;
+        let is_earlier_start = |task: &Task| {
+            task.is_start(vmid) && task.begun <= allowed_at && !self.status(task).is_turned_away()
+        };
         let Some(task) = self.read().into_iter().rfind(is_earlier_start) else {
             return Some(allowed_at);
         };
@@ -437,6 +439,7 @@ enum Worker {
 mod tests {
     use super::*;
     use crate::facts::boot::Starter;
+    use crate::flow::deferred_starts::node_reading::has_failed_to_start;
     use crate::testing::{put, tree};
 
     /// Writes the log of a task, given its start in seconds after boot and the boot time.
@@ -649,6 +652,27 @@ mod tests {
         assert_eq!(age("qmstart:516", "still starting\n", 9), None);
         assert_eq!(age("qmstart:517", "TASK OK\n", 9), Some(9.0), "it has no task");
         assert_eq!(age("qmstart:516", "TASK OK\n", 2), Some(2.0), "that was an earlier start");
+    }
+
+    /// The second start has waited for the first one's lock, so it began before the hook ended.
+    #[test]
+    fn a_start_that_was_turned_away_hides_neither_a_success_nor_a_failure() {
+        let timeout = "TASK ERROR: start failed: command 'kvm' failed: got timeout\n";
+        for error in [
+            "VM 516 already running",
+            "VM is locked (snapshot)",
+            "can't lock file '/var/lock/qemu-server/lock-516.conf' - got timeout",
+        ] {
+            let second = format!("TASK ERROR: {error}\n");
+            for (first, has_failed) in [("TASK OK\n", false), (timeout, true)] {
+                let (_directory, root) =
+                    node(&[(1, "qmstart:516", first), (2, "qmstart:516", &second)]);
+                let tasks = of_boot(&root, 60, 1_000_060);
+                assert_eq!(has_failed_to_start(&tasks.facts(), 516), has_failed, "{error}");
+                let failed_at = tasks.start_failed_at(516, Duration::from_secs(3));
+                assert_eq!(failed_at.is_some(), has_failed, "{error}");
+            }
+        }
     }
 
     #[test]

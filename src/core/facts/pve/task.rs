@@ -9,6 +9,19 @@ const CONSOLES: [&str; 4] = ["vncproxy", "vncshell", "spiceproxy", "termproxy"];
 /// The types of task that migrate one VM or container.
 pub const MIGRATIONS: [&str; 2] = ["qmigrate", "vzmigrate"];
 
+/// Whether a start has failed with this error because the guest had a process already.
+pub fn is_already_running(error: &str) -> bool {
+    error.ends_with(" already running")
+}
+
+/// Whether Proxmox VE ends a start with this error before it calls the hook or launches a process
+/// (`PVE::QemuServer::vm_start`). Such a task says nothing about the process that the guest has.
+pub fn is_turned_away(error: &str) -> bool {
+    is_already_running(error)
+        || error.starts_with("VM is locked (")
+        || error.starts_with("can't lock file '/var/lock/qemu-server/lock-")
+}
+
 /// A task of Proxmox VE that has not ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
