@@ -323,6 +323,18 @@ fn a_fenced_guest_goes_on_without_an_error() {
     }
 }
 
+/// Once the guest runs, its QEMU may not be asked for its drives.
+#[test]
+fn a_guest_with_another_drive_from_a_live_restore_is_rescued() {
+    let guest = Guest::start(2, Started { form: "restored", ..USUAL });
+    guest.fence_images(&[&guest.images[0]]);
+    wait_until("the guest to be paused", HANG, || guest.status() == "io-error");
+    guest.assert_rescued();
+    let again = guest.rescue();
+    assert!(again.code == 0 && again.stdout.contains("nothing to do"), "{again:#?}");
+    guest.assert_whole();
+}
+
 #[test]
 fn the_output_of_a_dry_run_rescues_the_guest_when_it_is_pasted_in_time() {
     let guest = Guest::start(1, USUAL);

@@ -8,7 +8,7 @@ use crate::read::open_purpose::holds_name;
 use crate::read::pve::block_options::blockdevs;
 use crate::read::pve::io_error_status::ask_disks;
 use crate::read::pve::node::{qemu_command, qemu_file};
-use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question};
+use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question, WOULD_READ_DISKS};
 use crate::read::pve::qmp_answers::{
     BlockGraph, BlockInfo, BlockNode, BlockStats, CacheInfo, JobInfo, NodeOptions, StatusInfo,
     VersionInfo,
@@ -22,7 +22,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Queries a VM's QEMU for a rescue, within `limit`. Only a paused VM shows the files of unused
-/// nodes, and the cache mode of a disk that was added with `blockdev-add`.
+/// nodes, and the cache mode of a disk that was added with `blockdev-add`. A running VM shows no
+/// drives at all if QEMU would have to read one of them to list them.
 pub fn read_block_graph(
     root: &Root,
     vmid: u32,
@@ -32,7 +33,15 @@ pub fn read_block_graph(
     let command = qemu_command(root, vmid)?;
     let mut qmp = Qmp::connect(root, vmid, limit)?;
     let mut answers = QemuAnswers::ask(&command, |question| qmp.ask(question))?;
-    answers.block = Some(ask_disks(&mut qmp, headers)?);
+    answers.block = match ask_disks(&mut qmp, headers) {
+        Ok(drives) => Some(drives),
+        Err(failure)
+            if failure.message == WOULD_READ_DISKS && answers.status.status == "running" =>
+        {
+            None
+        }
+        Err(failure) => return Err(failure),
+    };
     answers.nodes = qmp.ask(Question::NamedBlockNodes(headers)).ok();
     // Reading the memory map of a large VM takes seconds.
     drop(qmp);

@@ -91,6 +91,10 @@ impl RescueScene {
             let before = self.machine.unused.iter().find(|before| before.name == node.name);
             node.file = before.and_then(|before| before.file.clone());
         }
+        // Some VMs show their drives only while they are paused, too.
+        if scene.machine.status == "running" && scene.machine.drives.is_empty() {
+            scene.machine.drives = self.machine.drives;
+        }
         Ok(scene)
     }
 
