@@ -13,11 +13,12 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(10);
+/// How long to wait for the task behind a config's lock, which only changes the advice.
+const LOCK_TASK_LIMIT: Duration = Duration::from_secs(10);
 
 /// An entry in the cluster's task list. A running task has no `endtime`.
 #[derive(Debug, Deserialize)]
-struct ListedTask {
+pub struct ListedTask {
     node: String,
     #[serde(rename = "type")]
     kind: String,
@@ -42,7 +43,7 @@ impl ListedTask {
 /// on any node.
 pub fn find_lock_task(root: &Root, guest: &Guest, lock: &str) -> Reading<Option<String>> {
     let members = Members::read(root).map(Option::unwrap_or_default);
-    list_tasks(LIMIT)
+    list_tasks(LOCK_TASK_LIMIT)
         .and_then(|tasks| judge(&tasks, &members?, guest.vmid, &guest.node, lock))
         .into()
 }
@@ -56,18 +57,9 @@ pub struct Migrations {
     pub bulk: Vec<String>,
 }
 
-/// Returns the migrations from a node, and takes no longer than `limit`. The list does not say
-/// which guests the cluster's own bulk migration moves, so that counts if the node `has_guests`.
+/// Returns the migrations from a node. The list does not say which guests the cluster's own bulk
+/// migration moves, so that counts if the node `has_guests`.
 pub fn find_migrations(
-    node: &str,
-    has_guests: bool,
-    members: &BTreeMap<String, Member>,
-    limit: Duration,
-) -> Result<Migrations, Failure> {
-    Ok(migrations(&list_tasks(limit.min(LIMIT))?, node, has_guests, members))
-}
-
-fn migrations(
     tasks: &[ListedTask],
     node: &str,
     has_guests: bool,
@@ -92,7 +84,8 @@ fn migrations(
     found
 }
 
-fn list_tasks(limit: Duration) -> Result<Vec<ListedTask>, Failure> {
+/// Returns the running and the recently ended tasks of all nodes.
+pub fn list_tasks(limit: Duration) -> Result<Vec<ListedTask>, Failure> {
     let ask = Command::new("pvesh")
         .args(["get", "/cluster/tasks", "--output-format", "json"])
         .deadline(limit);
@@ -140,7 +133,7 @@ mod tests {
                 id: String::new(),
                 endtime: None,
             };
-            let found = migrations(&[task], "pve2", has_guests, &members);
+            let found = find_migrations(&[task], "pve2", has_guests, &members);
             assert_eq!(found.bulk.len(), usize::from(counts), "{kind} on {node}");
         }
     }

@@ -57,6 +57,8 @@ pub struct ServiceStatus {
     /// 1 once a start has left a process, even a QEMU that hangs. The state is already `started`
     /// while HA still tries.
     running: Value,
+    /// The node that it is being moved to. `node` stays the source until the move has succeeded.
+    pub target: Option<String>,
     /// A command that the manager has taken and not begun: `["migrate", "pve2"]`.
     pub cmd: Option<Vec<Value>>,
 }

@@ -12,7 +12,7 @@ use crate::rbd::findings::Advice;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::caps::admin;
 use crate::read::krbd::daemons::Daemons;
-use crate::read::pve::cluster_tasks::find_migrations;
+use crate::read::pve::cluster_tasks::{find_migrations, list_tasks};
 use crate::read::pve::connection::connection;
 use crate::read::pve::guest;
 use crate::read::pve::local_resources::memory;
@@ -44,6 +44,8 @@ use std::time::{Duration, Instant};
 
 /// How long a node may take to answer.
 const NODE_LIMIT: Duration = Duration::from_secs(120);
+/// How long `pvesh` may take to list the cluster's tasks. It is slow to load on a busy node.
+const TASKS_LIMIT: Duration = Duration::from_secs(120);
 /// The timeout for each of the two Ceph queries.
 const CEPH_LIMIT: Duration = Duration::from_secs(20);
 /// How many nodes are asked at a time.
@@ -186,14 +188,19 @@ fn survey_node(
     node: &str,
     deadline: LeaveDeadline,
 ) -> Result<(LeaveSurvey, RebootReservations)> {
-    // Read these first, so that a reservation made during the survey is noticed before we write
-    // ours.
+    // This may take minutes, so it comes first: what Ceph and the nodes say must be fresh.
+    let tasks = list_tasks(TASKS_LIMIT.min(deadline.left()));
+    // Read these before the nodes are asked, so that a reservation made during the survey is
+    // noticed before we write ours.
     let reservations = reboot_reservation::read_reservations(root)?;
     let nodes = command::asked(root, &[])?;
     // Nodes are asked in batches, each of which may take the whole limit.
     let batches = u32::try_from(nodes.len().div_ceil(PARALLEL)).unwrap_or(u32::MAX).max(1);
     let limit = NODE_LIMIT.min(deadline.left() / batches);
     let (rows, columns) = command::rehearse_starts(root, &nodes, limit, PARALLEL)?;
+    // This may wait for the end of HA's round, so it comes before the questions to Ceph too.
+    let has_ha = rows.iter().any(|row| row.guest.ha);
+    let ha = read_ha_plans(root, has_ha.then_some(node), deadline.left());
     let members = Members::read(root)?.unwrap_or_default().nodes;
     let away = away(node, &members, &reservations, &columns);
     let files: BTreeMap<u32, GuestFile> =
@@ -225,16 +232,20 @@ fn survey_node(
         Failure::new(format!("ask {node} which Ceph daemons run on it"), why)
     });
     let quorum = quorum(root, node, &away, &members, deadline.left()).into();
-    let has_ha_guest = rows.iter().any(|row| row.guest.ha && row.guest.node == node);
-    let ha = read_ha_plans(root, has_ha_guest.then_some(node), deadline.left());
     let has_guests = rows.iter().any(|row| row.guest.node == node);
-    let migrations = find_migrations(node, has_guests, &members, deadline.left());
+    let migrations = tasks.map(|tasks| find_migrations(&tasks, node, has_guests, &members));
     let bulk_migrations = migrations.as_ref().map(|it| it.bulk.clone()).unwrap_or_default();
     // If HA's state cannot be read, that is reported for each of its guests.
     let plans = ha.clone().unwrap_or_default();
     let fates =
         migrations.and_then(|it| read_fates(root, node, (&rows, &members), &plans, it.guests));
+    let arrivals = match &ha {
+        Ok(ha) => Reading::Known(ha.arrivals_at(node)),
+        Err(failure) if has_ha => Reading::Unknown(failure.clone()),
+        Err(_) => Reading::Known(BTreeMap::new()),
+    };
     let survey = LeaveSurvey {
+        arrivals,
         fates: fates.into(),
         bulk_migrations,
         node: node.to_owned(),

@@ -9,6 +9,7 @@ use crate::diagnose::start_verdict::Verdict;
 use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::members::Member;
 use crate::tools::leave::leaving_guests::GuestFate;
+use crate::tools::leave::missing_copies::MissingCopies;
 use crate::tools::leave::ok_to_stop::Part;
 use crate::tools::leave::osd_flags::BlockingFlag;
 use crate::tools::leave::quorum_votes::{Voter, Votes};
@@ -37,6 +38,8 @@ pub struct LeaveSurvey {
     pub maintenance: Reading<BTreeSet<String>>,
     /// What becomes of each guest that runs on the node or is leaving it.
     pub fates: Reading<BTreeMap<u32, GuestFate>>,
+    /// The resources (`vm:100`) that HA is moving to the node, each with the node that it leaves.
+    pub arrivals: Reading<BTreeMap<String, String>>,
     /// The running bulk migrations that may take guests from the node.
     pub bulk_migrations: Vec<String>,
     /// RBD disks of possibly running guests, in clusters where some I/O would stall.
@@ -169,6 +172,8 @@ pub enum Why {
     NoMemory(u64),
     /// A guest is on its way off the node, with this fate.
     Leaving(GuestFate),
+    /// HA is moving a guest to the node, which has this name.
+    Arriving(String),
     /// This bulk migration may not be done with the node.
     BulkMigration(String),
     /// Something could not be determined. Holds the explanation.
@@ -191,6 +196,8 @@ pub struct LeaveDecision {
     pub node: String,
     pub reasons: Vec<LeaveReason>,
     pub away: Vec<Away>,
+    /// Why Ceph cannot do without the node's OSDs, in all clusters together.
+    pub missing_copies: MissingCopies,
     /// Whether a reboot reservation is recorded, so that other nodes count this one as down.
     pub is_reserved: bool,
     /// The node's running guests whose start elsewhere was not checked (`mode: off`).
@@ -208,6 +215,7 @@ impl Why {
                 | Self::NoOtherNode(_)
                 | Self::NoMemory(_)
                 | Self::Leaving(_)
+                | Self::Arriving(_)
                 | Self::BulkMigration(_)
         )
     }
@@ -247,6 +255,7 @@ pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
     reasons.extend(unread.map(|what| LeaveReason { guest: None, why: Why::Unknown(what) }));
     let bulk = survey.bulk_migrations.iter().cloned().map(Why::BulkMigration);
     reasons.extend(bulk.map(|why| LeaveReason { guest: None, why }));
+    reasons.extend(arriving(survey));
     let mut staying = Vec::new();
     for (vmid, fate) in survey.fates.known().into_iter().flatten() {
         let Some(row) = survey.rows.iter().find(|row| row.guest.vmid == *vmid) else { continue };
@@ -267,7 +276,26 @@ pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
     let unchecked = unchecked.map(|row| (row.guest.clone(), row.name.clone())).collect();
     let node = survey.node.clone();
     let away = survey.away.clone();
-    LeaveDecision { node, reasons, away, is_reserved: false, unchecked, staying }
+    let missing_copies = missing_copies(survey);
+    LeaveDecision { node, reasons, away, missing_copies, is_reserved: false, unchecked, staying }
+}
+
+/// Reports the guests that HA is moving to the node.
+fn arriving(survey: &LeaveSurvey) -> Vec<LeaveReason> {
+    if let Some(failure) = survey.arrivals.failure() {
+        let why =
+            Why::Unknown(format!("whether HA is moving a guest to {}: {failure}", survey.node));
+        return vec![LeaveReason { guest: None, why }];
+    }
+    let mut reasons = Vec::new();
+    for row in &survey.rows {
+        let Some(source) = survey.source_of_arrival(row) else { continue };
+        // The config moves before the migration has ended.
+        let guest = ListedGuest { node: source.clone(), ..row.guest.clone() };
+        let why = Why::Arriving(survey.node.clone());
+        reasons.push(LeaveReason { guest: Some((guest, row.name.clone())), why });
+    }
+    reasons
 }
 
 fn of_quorum(quorum: &Reading<QuorumVotes>) -> Option<Why> {
@@ -280,9 +308,9 @@ fn of_quorum(quorum: &Reading<QuorumVotes>) -> Option<Why> {
     }
 }
 
-/// Returns Ceph's objections. Stopped pools are omitted if the affected guests are already named.
-fn of_ceph(survey: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
-    // Several storages may share a cluster, and not every Ceph user may run every query.
+/// Returns the best answer of each Ceph cluster, by fsid. Several storages may share a cluster, and
+/// not every Ceph user may run every query.
+fn parts_by_cluster(survey: &LeaveSurvey) -> BTreeMap<&str, &Part> {
     let mut parts: BTreeMap<&str, &Part> = BTreeMap::new();
     for part in survey.clusters.iter().filter_map(|asked| asked.part.known()) {
         let known = parts.entry(&part.fsid).or_insert(part);
@@ -290,6 +318,21 @@ fn of_ceph(survey: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
             *known = part;
         }
     }
+    parts
+}
+
+fn missing_copies(survey: &LeaveSurvey) -> MissingCopies {
+    let mut all = MissingCopies::default();
+    for outage in parts_by_cluster(survey).values().filter_map(|part| part.outage.known()) {
+        all.down_osds.extend(outage.missing_copies.down_osds.iter().cloned());
+        all.is_recovering |= outage.missing_copies.is_recovering;
+    }
+    all
+}
+
+/// Returns Ceph's objections. Stopped pools are omitted if the affected guests are already named.
+fn of_ceph(survey: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
+    let parts = parts_by_cluster(survey);
     let mut reasons = Vec::new();
     for part in parts.values().filter(|part| !part.daemons.is_none()) {
         let outage = match &part.outage {
@@ -366,6 +409,7 @@ fn tied(survey: &LeaveSurvey) -> Vec<LeaveReason> {
     };
     // A guest that is being migrated has its place, and its lock would forbid a start anywhere.
     let may_be_migrating = |row: &RehearsalRow| match survey.fates.known() {
+        _ if survey.source_of_arrival(row).is_some() => true,
         Some(fates) => fates.get(&row.guest.vmid) == Some(&GuestFate::Migrating),
         None => row.guest.node == survey.node,
     };
@@ -408,6 +452,11 @@ impl LeaveSurvey {
     /// What a node has answered, if it did.
     pub fn answer_of(&self, node: &str) -> Option<&NodeReport> {
         self.columns.iter().find(|column| column.node == node)?.answer.as_ref().ok()
+    }
+
+    /// Returns the node that a guest comes from, if HA is moving it to this one.
+    fn source_of_arrival(&self, row: &RehearsalRow) -> Option<&String> {
+        self.arrivals.known()?.get(&row.guest.kind.service(row.guest.vmid))
     }
 
     /// Whether a node is still up once this one is down.
@@ -505,6 +554,7 @@ mod tests {
             quorum: Reading::Known(QuorumVotes::NotNeeded),
             maintenance: Reading::Known(BTreeSet::new()),
             fates: Reading::Known(BTreeMap::new()),
+            arrivals: Reading::Known(BTreeMap::new()),
             bulk_migrations: Vec::new(),
             disks: Vec::new(),
             memory,
@@ -584,6 +634,17 @@ mod tests {
         assert_eq!(answer(&look), (None, Exit::Error));
         look.rows = vec![row(100, Some(true), [Blocked; 3])];
         assert_eq!(answer(&look), (Some(false), Exit::Stopped));
+    }
+
+    /// Its config has arrived already, and its lock forbids a start on any node.
+    #[test]
+    fn a_guest_that_ha_is_bringing_is_waited_for() {
+        let mut look = look(vec![row(100, Some(true), [Blocked; 3])]);
+        look.arrivals = Reading::Known([("vm:100".to_owned(), "pve2".to_owned())].into());
+        assert_eq!(reasons(&look), [(Some(100), Why::Arriving("pve1".to_owned()))]);
+        look.rows.clear();
+        look.arrivals = Reading::Unknown(Failure::new("read HA's status", "it is no JSON"));
+        assert_eq!(decide(&look).may_go_down(), None);
     }
 
     #[test]

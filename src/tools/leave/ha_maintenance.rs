@@ -7,13 +7,15 @@
 use crate::base::reading::Failure;
 use crate::read::pve::ha::{ManagerStatus, STATUS, ServiceStatus, read_status};
 use crate::sys::root::Root;
-use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const QUEUE: &str = "/etc/pve/ha/crm_commands";
 const DATACENTER: &str = "/etc/pve/datacenter.cfg";
+/// The states of a resource that is being moved. In the last one, HA moves a stopped guest to the
+/// node on which it is about to start it.
+const MOVING_STATES: [&str; 3] = ["migrate", "relocate", "request_start_balance"];
 /// How long to wait for the end of the manager's round.
 const ROUND: Duration = Duration::from_secs(10);
 
@@ -25,8 +27,23 @@ pub struct HaPlans {
     pub is_disarmed: bool,
     /// The resources (`vm:100`) in the state `error`.
     pub failed: BTreeSet<String>,
-    /// The resources that HA moves or has been asked to move, with the node that each leaves.
-    pub moving: BTreeMap<String, String>,
+    /// The resources that HA moves or has been asked to move.
+    pub moving: BTreeMap<String, HaMove>,
+}
+
+/// The two nodes of a migration or a relocation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HaMove {
+    pub source: String,
+    pub target: Option<String>,
+}
+
+impl HaPlans {
+    /// Returns the resources that are on their way to a node, each with the node that it leaves.
+    pub fn arrivals_at(&self, node: &str) -> BTreeMap<String, String> {
+        let arriving = self.moving.iter().filter(|(_, it)| it.target.as_deref() == Some(node));
+        arriving.map(|(resource, it)| (resource.clone(), it.source.clone())).collect()
+    }
 }
 
 /// Reads HA's state. During a round, a request is in neither the queue nor the status. So if
@@ -72,21 +89,33 @@ fn plans(status: ManagerStatus, queue: &str) -> HaPlans {
         }
     }
     let services = status.service_status.unwrap_or_default();
-    let is_move = |word: &str| ["migrate", "relocate"].contains(&word);
-    let moving = |(resource, service): (&String, &ServiceStatus)| {
-        let node = service.node.clone()?;
-        let command = service.cmd.iter().flatten().next().and_then(Value::as_str);
-        let is_asked = command.is_some_and(is_move)
-            || queued_moves.get(resource.as_str()).is_some_and(|target| *target != node);
-        let is_due = is_asked && !is_disarmed && service.state == "started";
-        (is_due || is_move(&service.state)).then(|| (resource.clone(), node))
-    };
+    let mut moving = BTreeMap::new();
+    for (resource, service) in &services {
+        let Some(source) = service.node.clone() else { continue };
+        if MOVING_STATES.contains(&service.state.as_str()) {
+            moving.insert(resource.clone(), HaMove { source, target: service.target.clone() });
+        } else if service.state == "started" && !is_disarmed {
+            // A queued command replaces the one that the manager has taken.
+            let queued = queued_moves.get(resource.as_str()).filter(|target| **target != source);
+            if let Some(target) = queued.copied().or(commanded_target(service)) {
+                moving.insert(resource.clone(), HaMove { source, target: Some(target.to_owned()) });
+            }
+        }
+    }
     let failed = services.iter().filter(|(_, service)| service.state == "error");
     HaPlans {
         maintenance,
         is_disarmed,
         failed: failed.map(|(resource, _)| resource.clone()).collect(),
-        moving: services.iter().filter_map(moving).collect(),
+        moving,
+    }
+}
+
+/// Returns the target of a move that the manager has taken from its queue, and has not begun.
+fn commanded_target(service: &ServiceStatus) -> Option<&str> {
+    match service.cmd.as_deref()? {
+        [command, target] if command == "migrate" || command == "relocate" => target.as_str(),
+        _ => None,
     }
 }
 
@@ -157,6 +186,22 @@ mod tests {
         let state = read(status, "migrate vm:1 b\nmigrate vm:5 b\nmigrate vm:6 a\n");
         assert_eq!(Vec::from_iter(state.moving.keys()), ["ct:3", "vm:1", "vm:2"]);
         assert_eq!(Vec::from_iter(state.failed), ["vm:5"]);
+    }
+
+    #[test]
+    fn a_guest_arrives_only_where_the_status_or_a_request_sends_it() {
+        let status = r#"{"service_status":{
+            "vm:1":{"node":"a","state":"migrate","target":"b","uid":"x"},
+            "ct:2":{"node":"a","state":"relocate","target":"b"},
+            "vm:3":{"node":"c","state":"request_start_balance","target":"b"},
+            "vm:4":{"node":"a","state":"started","cmd":["relocate","b"]},
+            "vm:5":{"node":"a","state":"started","cmd":["migrate","c"]},
+            "vm:6":{"node":"a","state":"migrate","target":"c"},
+            "vm:7":{"node":"a","state":"started","maintenance_node":"b"},
+            "vm:8":{"node":"b","state":"started"}}}"#;
+        let arrivals = read(status, "migrate vm:5 b\nmigrate vm:8 b\n").arrivals_at("b");
+        assert_eq!(Vec::from_iter(arrivals.keys()), ["ct:2", "vm:1", "vm:3", "vm:4", "vm:5"]);
+        assert_eq!(arrivals["vm:3"], "c");
     }
 
     #[test]

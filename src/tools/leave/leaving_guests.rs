@@ -94,7 +94,7 @@ impl FateFacts<'_> {
         let resource = resource_of(guest);
         // A container is stopped for its move, and a config moves before the migration has ended.
         if self.migrating.contains(&guest.vmid)
-            || self.ha.moving.get(&resource).is_some_and(|from| from == self.node)
+            || self.ha.moving.get(&resource).is_some_and(|it| it.source == self.node)
         {
             return Some(GuestFate::Migrating);
         }

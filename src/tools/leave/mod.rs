@@ -6,6 +6,7 @@ pub mod command;
 pub mod diagnose;
 pub mod ha_maintenance;
 pub mod leaving_guests;
+pub mod missing_copies;
 pub mod ok_to_stop;
 pub mod osd_flags;
 mod placement;

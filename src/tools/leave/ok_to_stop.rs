@@ -13,6 +13,7 @@ use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::objects::{HEAD, HeaderObject};
 use crate::read::ceph::{deadline, monitors, session};
 use crate::read::krbd::daemons::Daemons;
+use crate::tools::leave::missing_copies::{DownOsd, GroupCopies, MissingCopies};
 use crate::tools::leave::osd_flags::{BlockingFlag, OsdFlags};
 use crate::tools::leave::placement::{RJENKINS, group_of};
 use crate::tools::leave::stretch::{Sites, StretchMode, StretchRequirement};
@@ -42,6 +43,7 @@ pub struct OkToStop {
     pub flags: BTreeSet<BlockingFlag>,
     /// The placement groups that would become inactive, by pool id.
     pub pools: BTreeMap<i64, Stopped>,
+    pub missing_copies: MissingCopies,
 }
 
 /// The placement groups of a pool that would become inactive.
@@ -72,6 +74,13 @@ struct Daemon {
     hostname: String,
 }
 
+impl Daemon {
+    /// Ceph has the fully qualified host name, Proxmox VE only the short one.
+    fn host(&self) -> &str {
+        self.hostname.split('.').next().unwrap_or_default()
+    }
+}
+
 #[derive(Deserialize)]
 struct OutageMap {
     pools: Vec<RawPool>,
@@ -87,6 +96,7 @@ struct RawPool {
     pool: i64,
     pool_name: String,
     pg_num: u32,
+    size: usize,
     min_size: usize,
     object_hash: u8,
     #[serde(flatten)]
@@ -97,6 +107,8 @@ struct RawPool {
 struct RawOsd {
     osd: u32,
     up: u8,
+    #[serde(rename = "in")]
+    is_in: u8,
     /// Includes the flags that are set on this OSD alone.
     state: Vec<String>,
 }
@@ -120,6 +132,8 @@ struct GroupDump {
 struct PlacementGroup {
     /// `2.1f`.
     pgid: String,
+    /// The OSDs that CRUSH has chosen. One that is being backfilled is not `acting` yet.
+    up: Vec<u32>,
     acting: Vec<u32>,
 }
 
@@ -184,11 +198,13 @@ fn ask(cluster: &Cluster, host: &str, away: &[String]) -> Result<Part, Failure> 
         monitors::ask::<Vec<Daemon>>(cluster, command).map(|all| split(all, host, away))
     };
     let monitors = list("mon metadata")?;
-    let osds = list("osd metadata")?;
+    let osds: Vec<Daemon> = monitors::ask(cluster, "osd metadata")?;
+    let osd_hosts = osds.iter().filter_map(|osd| Some((osd.id?, osd.host().to_owned()))).collect();
+    let osds = split(osds, host, away);
     // `profile rbd` does not allow this command. The host itself knows whether it runs an MDS.
     let servers = list("mds metadata").unwrap_or_default();
     let daemons = Daemons { mon: monitors.0.len(), osd: osds.0.len(), mds: servers.0.len() };
-    let outage = judge(cluster, &fsid, monitors, &osds, servers).into();
+    let outage = judge(cluster, &fsid, monitors, &osds, &osd_hosts, servers).into();
     Ok(Part { fsid, daemons, outage })
 }
 
@@ -196,10 +212,8 @@ fn ask(cluster: &Cluster, host: &str, away: &[String]) -> Result<Part, Failure> 
 type Split = (Vec<Daemon>, Vec<Daemon>);
 
 fn split(all: Vec<Daemon>, host: &str, away: &[String]) -> Split {
-    // Ceph has the fully qualified host name, Proxmox VE only the short one.
-    let is_on = |daemon: &Daemon, host: &str| daemon.hostname.split('.').next() == Some(host);
-    let (own, others): Split = all.into_iter().partition(|daemon| is_on(daemon, host));
-    let is_away = |daemon: &Daemon| away.iter().any(|host| is_on(daemon, host));
+    let (own, others): Split = all.into_iter().partition(|daemon| daemon.host() == host);
+    let is_away = |daemon: &Daemon| away.iter().any(|host| daemon.host() == host);
     (own, others.into_iter().filter(is_away).collect())
 }
 
@@ -209,6 +223,7 @@ fn judge(
     fsid: &str,
     monitors: Split,
     (osds, osds_away): &Split,
+    osd_hosts: &BTreeMap<u32, String>,
     servers: Split,
 ) -> Result<OkToStop, Failure> {
     let monitors_down = monitors.0.iter().chain(&monitors.1).filter_map(|one| one.name.clone());
@@ -261,7 +276,8 @@ fn judge(
     let is_down = |osd: &u32| map.osds.iter().any(|one| one.osd == *osd && one.up == 0);
     let gone = |osd: &u32| osds.contains(osd) || osds_away.contains(osd) || is_down(osd);
     let complete = complete_copies(cluster)?;
-    for PlacementGroup { pgid, acting } in groups(cluster)? {
+    let mut short_groups = Vec::new();
+    for PlacementGroup { pgid, up, acting } in groups(cluster)? {
         let pool =
             map.pools.iter().find(|pool| pgid.split('.').next() == Some(&pool.pool.to_string()));
         let left = acting.iter().filter(|osd| **osd != NO_OSD && !gone(osd)).copied();
@@ -271,16 +287,36 @@ fn judge(
             pool.sites.is_stretched() && !sites.as_ref().is_some_and(met)
         };
         // An OSD that is still recovering cannot stand in for a complete copy.
-        let complete = complete.get(&pgid).filter(|complete| !complete.is_disjoint(&osds));
-        let copies = complete.map_or(left.len(), |complete| complete.intersection(&left).count());
+        let complete = complete.get(&pgid);
+        let copies = match complete {
+            Some(complete) if !complete.is_disjoint(&osds) => complete.intersection(&left).count(),
+            _ => left.len(),
+        };
+        let is_here = acting.iter().any(|osd| osds.contains(osd));
+        if let Some(pool) = pool.filter(|pool| is_here && copies < pool.min_size) {
+            let living = up.iter().chain(&acting).filter(|osd| **osd != NO_OSD && !is_down(osd));
+            let osds = living.copied().collect();
+            short_groups.push(GroupCopies { size: pool.size, osds, complete });
+        }
         let is_too_few = |pool: &RawPool| copies < pool.min_size || spans_too_few(pool);
         let too_few = outage.majority_lost.is_some() || pool.is_none_or(is_too_few);
-        if acting.iter().any(|osd| flagged.contains(osd) || (too_few && osds.contains(osd))) {
+        if acting.iter().any(|osd| flagged.contains(osd)) || (too_few && is_here) {
             stopped.insert(pgid);
         }
     }
+    let down = down_osds(&map.osds, osd_hosts);
+    outage.missing_copies = MissingCopies::of(&short_groups, down, &(&osds | &osds_away));
     outage.pools = pools(&stopped, map.pools);
     Ok(outage)
+}
+
+fn down_osds(osds: &[RawOsd], hosts: &BTreeMap<u32, String>) -> Vec<DownOsd> {
+    let down = osds.iter().filter(|one| one.up == 0).map(|one| DownOsd {
+        id: one.osd,
+        host: hosts.get(&one.osd).cloned().unwrap_or_default(),
+        is_out: one.is_in == 0,
+    });
+    down.collect()
 }
 
 /// Every placement group, and the OSDs that serve it.

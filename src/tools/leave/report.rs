@@ -10,22 +10,34 @@ use crate::report::text::{self, count};
 use crate::tools::leave::diagnose::{Away, Gone, GuestTitle, LeaveDecision, LeaveReason, Why};
 use crate::tools::leave::ha_maintenance::ShutdownPolicy;
 use crate::tools::leave::leaving_guests::{GuestFate, StayReason};
+use crate::tools::leave::missing_copies::{DownOsd, MissingCopies};
 use crate::tools::leave::osd_flags::BlockingFlag;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+
+/// How many down OSDs the first line names.
+const NAMED_OSDS: usize = 3;
 
 /// Formats the decision on one line, followed by the reasons.
 pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
     let node = plain(&decision.node);
     let is_leaving = |reason: &LeaveReason| matches!(reason.why, Why::Leaving(_));
     let leaving = decision.reasons.iter().filter(|reason| is_leaving(reason)).count();
+    let is_arriving = |reason: &&LeaveReason| matches!(reason.why, Why::Arriving(_));
+    let arriving = decision.reasons.iter().filter(is_arriving).count();
     let only_waits = decision.reasons.iter().all(|reason| {
-        matches!(reason.why, Why::Leaving(_) | Why::BulkMigration(_) | Why::Unknown(_))
+        matches!(
+            reason.why,
+            Why::Leaving(_) | Why::Arriving(_) | Why::BulkMigration(_) | Why::Unknown(_)
+        )
     });
     let is_bulk = decision.reasons.iter().any(|it| matches!(it.why, Why::BulkMigration(_)));
     let mut out = match decision.may_go_down() {
         Some(false) if only_waits && is_bulk => {
             format!("{node} may not go down yet: a bulk migration is running\n")
+        }
+        Some(false) if only_waits && leaving == 0 => {
+            format!("{node} may not go down yet: HA is moving {} to it\n", count(arriving, "guest"))
         }
         Some(false) if only_waits => {
             let verb = if leaving == 1 { "is" } else { "are" };
@@ -35,7 +47,7 @@ pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
             )
         }
         Some(true) => format!("{node} may go down now\n"),
-        Some(false) => format!("{node} may not go down now: {}\n", summary(&decision.reasons)),
+        Some(false) => format!("{node} may not go down now: {}\n", summary(decision)),
         None => format!("it is not known whether {node} may go down now\n"),
     };
     if !decision.reasons.is_empty() {
@@ -127,12 +139,16 @@ fn guest_json((guest, name): &GuestTitle) -> Value {
 }
 
 /// Summarizes the most serious reason in a few words.
-fn summary(reasons: &[LeaveReason]) -> String {
+fn summary(LeaveDecision { reasons, missing_copies, .. }: &LeaveDecision) -> String {
+    let because = match causes(missing_copies, NAMED_OSDS).as_slice() {
+        [] => String::new(),
+        causes => format!(", because {}", causes.join(", and ")),
+    };
     let number = |is: fn(&Why) -> bool| reasons.iter().filter(|reason| is(&reason.why)).count();
     let frozen = number(|why| matches!(why, Why::DisksFreeze(_)));
     let immovable = number(|why| matches!(why, Why::NoOtherNode(_) | Why::NoMemory(_)));
     if frozen > 0 {
-        format!("{} would freeze", count(frozen, "running guest"))
+        format!("{} would freeze{because}", count(frozen, "running guest"))
     } else if number(|why| matches!(why, Why::MajorityLost(_))) > 0 {
         "Ceph's monitors would lose their majority".to_owned()
     } else if number(|why| matches!(why, Why::QuorumLost(..))) > 0 {
@@ -144,8 +160,31 @@ fn summary(reasons: &[LeaveReason]) -> String {
     } else if immovable > 0 {
         format!("{} could not run anywhere else", count(immovable, "guest"))
     } else {
-        "some of Ceph's pools need it".to_owned()
+        format!("some of Ceph's pools need it{because}")
     }
+}
+
+/// Says why Ceph has no copies to spare, and names at most `most` OSDs.
+fn causes(missing: &MissingCopies, most: usize) -> Vec<String> {
+    let mut causes = Vec::new();
+    match missing.down_osds.as_slice() {
+        [] => {}
+        [osd] => causes.push(format!("{} is down", osd_name(osd))),
+        all => {
+            let named = listed(all.iter().take(most).map(osd_name));
+            let more = if all.len() > most { ", …" } else { "" };
+            causes.push(format!("{} OSDs are down ({named}{more})", all.len()));
+        }
+    }
+    if missing.is_recovering {
+        causes.push("Ceph is still recovering".to_owned());
+    }
+    causes
+}
+
+/// `osd.1 on pve2`
+fn osd_name(DownOsd { id, host, .. }: &DownOsd) -> String {
+    if host.is_empty() { format!("osd.{id}") } else { format!("osd.{id} on {}", plain(host)) }
 }
 
 /// Returns why another node counts as down: the JSON name and the text.
@@ -210,6 +249,7 @@ fn sentence(LeaveReason { guest, why }: &LeaveReason) -> (&'static str, String) 
             ("no-memory", format!("could not run anywhere else: {left}"))
         }
         Why::Leaving(fate) => ("guest-leaving", fate_text(fate)),
+        Why::Arriving(node) => ("guest-leaving", format!("is being moved to {node} by HA")),
         Why::BulkMigration(task) => {
             ("guest-leaving", format!("the task {task} may have more guests to migrate"))
         }
@@ -237,8 +277,33 @@ pub fn json(decision: &LeaveDecision) -> Value {
         "may_go_down": decision.may_go_down(),
         "promised": decision.is_reserved,
         "reasons": reasons.collect::<Vec<_>>(),
+        "causes": causes(&decision.missing_copies, usize::MAX),
         "away": away.collect::<Vec<_>>(),
         "staying": staying.collect::<Vec<_>>(),
         "not_checked": decision.unchecked.iter().map(|(guest, _)| guest.vmid).collect::<Vec<_>>(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_line_names_a_few_down_osds_and_the_json_all() {
+        let osd = |id| DownOsd { id, host: "pve2".to_owned(), is_out: false };
+        let down_osds = (4..8).map(osd).collect();
+        let why = Why::PoolsStopped(vec!["vms".to_owned()]);
+        let decision = LeaveDecision {
+            node: "pve3".to_owned(),
+            reasons: vec![LeaveReason { guest: None, why }],
+            missing_copies: MissingCopies { down_osds, is_recovering: true },
+            ..LeaveDecision::default()
+        };
+        assert_eq!(
+            leave_text(&decision, None).lines().next().unwrap(),
+            "pve3 may not go down now: some of Ceph's pools need it, because 4 OSDs are down \
+                (osd.4 on pve2, osd.5 on pve2, osd.6 on pve2, …), and Ceph is still recovering"
+        );
+        assert!(json(&decision)["causes"][0].as_str().unwrap().ends_with("osd.7 on pve2)"));
+    }
 }

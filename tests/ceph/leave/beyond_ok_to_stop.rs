@@ -110,6 +110,29 @@ fn a_flag_counts_wherever_it_is_set() {
     ]);
 }
 
+/// In a rolling reboot, pve2 is back before its OSD is, and the OSD is up before it has caught up.
+#[test]
+fn the_next_node_is_told_which_osd_it_waits_for() {
+    let cluster = three_nodes(LAYOUT);
+    let first_line = || {
+        let ran = cluster.one.run(["leave", "pve3"]);
+        assert_eq!(ran.code, 3, "{ran:#?}");
+        ran.stdout.lines().next().unwrap().to_owned()
+    };
+    let no = "pve3 may not go down now: 1 running guest would freeze";
+    cluster.ceph("osd set norecover");
+    cluster.lab(&["host-down", "pve2"]);
+    cluster.ceph("osd down 1");
+    let write = ["--io-type", "write", "--io-size", "4M", "--io-total", "8M"];
+    cluster.one.lab.rbd(&[&["bench", "three/vm-101-disk-0"], &write[..]].concat());
+    assert_eq!(first_line(), format!("{no}, because osd.1 on pve2 is down"));
+    assert_eq!(cluster.leave("pve3").0["causes"], json!(["osd.1 on pve2 is down"]));
+
+    cluster.lab(&["host-up", "pve2"]);
+    cluster.wait_for_groups("active");
+    assert_eq!(first_line(), format!("{no}, because Ceph is still recovering"));
+}
+
 #[test]
 #[ignore = "nightly: tests/run slow"]
 fn erasure_coded_and_recovering_pools_freeze_as_predicted() {

@@ -2,6 +2,7 @@
 //! `PVE::HA::Manager` and `PVE::HA::LRM`, and `leave` is asked after each of them.
 
 use super::{Cluster, reasons, three_nodes};
+use crate::common::executable;
 use crate::common::node::Ran;
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader};
@@ -136,6 +137,26 @@ impl<'a> Manager<'a> {
         self.cluster.one.write("/cluster-tasks", "[]");
     }
 
+    /// HA brings a guest from pve3. Its status names the source until the move has succeeded.
+    fn assert_arrival_is_awaited(&mut self) {
+        let (one, before) = (&self.cluster.one, self.status.clone());
+        self.cluster.running(105, "pve3", "memory: 16\n");
+        one.write(RESOURCES, "vm: 102\n\nvm: 103\n\nvm: 105\n");
+        let moving = json!({ "node": "pve3", "state": "migrate", "target": "pve2", "uid": "x" });
+        self.round(|it| it["service_status"]["vm:105"] = moving);
+        self.assert_says(
+            3,
+            "pve2 may not go down yet: HA is moving 1 guest to it\n\n\
+                VM 105 on pve3 is being moved to pve2 by HA\n",
+        );
+        assert_eq!(self.awaited(), [105]);
+        self.round(|it| it["service_status"]["vm:105"]["target"] = json!("pve1"));
+        self.assert_says(0, "pve2 may go down now");
+        std::fs::remove_file(one.path("/etc/pve/nodes/pve3/qemu-server/105.conf")).unwrap();
+        one.write(RESOURCES, "vm: 102\n\nvm: 103\n");
+        self.round(|it| *it = before);
+    }
+
     /// A request may be hidden in the manager's round, so there is no yes before that has ended.
     fn assert_deadline_cuts_the_round_short(&self) {
         self.empty_queue();
@@ -151,6 +172,7 @@ fn there_is_no_yes_before_the_last_ha_guest_has_left() {
     let cluster = three_nodes("pve1=mon,osd pve2=osd pve3=osd");
     let mut ha = Manager::new(&cluster);
     cluster.sync();
+    ha.assert_arrival_is_awaited();
     ha.assert_fates();
     ha.assert_migration_is_awaited();
     ha.assert_bulk_migration_is_awaited();
@@ -186,4 +208,30 @@ fn there_is_no_yes_before_the_last_ha_guest_has_left() {
     let yes: Vec<String> = told.skip_while(|line| line != "pve2 may go down now").collect();
     assert_eq!(yes[1..], ["VM 104 on pve2 is still running: the reboot shuts it down"]);
     assert!(wait.wait().unwrap().success());
+}
+
+#[test]
+fn a_slow_pvesh_is_waited_for_and_ceph_is_asked_after_it() {
+    let cluster = three_nodes("pve1=mon,osd pve2=osd pve3=osd");
+    let pvesh_first_runs = |line: &str| {
+        let file = cluster.one.path("/bin/pvesh");
+        std::fs::remove_file(&file).unwrap();
+        executable(&file, &format!("#!/bin/sh\n{line}\necho '[]'\n"));
+    };
+    let wait = |deadline| cluster.one.run(["leave", "pve2", "--wait", "--deadline", deadline]);
+
+    let lab = &cluster.one.lab;
+    let ceph = format!("ceph --conf {} --keyring {}", lab.conf(), lab.keyring("admin"));
+    pvesh_first_runs(&format!("{ceph} osd set nodown"));
+    let said = cluster.leave("pve2");
+    assert!(reasons(&said).contains(&"osd-flag"), "{:#}", said.0);
+    lab.ceph(&["osd", "unset", "nodown"]);
+
+    pvesh_first_runs("exec sleep 3600");
+    let ran = wait("1");
+    assert!(ran.code == 124 && ran.took < Duration::from_secs(100), "{ran:#?}");
+
+    pvesh_first_runs("sleep 12");
+    let ran = wait("60");
+    assert_eq!((ran.code, ran.stdout.as_str()), (0, "pve2 may go down now\n"), "{ran:#?}");
 }
