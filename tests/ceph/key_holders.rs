@@ -2,6 +2,7 @@
 //! have its key, and a guest that Ceph has not heard from may still have it.
 
 use crate::common::node::{DEFAULT, Node, Ran};
+use crate::common::watch_unit::with_rights_of_the_unit;
 use crate::common::{HANG, Lab, Writer, executable, succeed, tool, wait_until};
 use serde_json::Value;
 use std::io::BufRead as _;
@@ -138,7 +139,7 @@ fn image(lab: &Lab, vmid: u32) -> String {
 fn assert_the_watcher_is_no_other_client(nodes: &Nodes) {
     nodes.only_guest(102, "pve1");
     nodes.runs(102, "pve1");
-    let mut watch = nodes.one.command(["watch", "--every", "5"]);
+    let mut watch = with_rights_of_the_unit(&nodes.one.command(["watch", "--every", "5"]), "");
     watch.env("NODE_NAME", "rbd-preflight-watch@pve1.example.org").stdout(Stdio::null());
     let mut watch = watch.spawn().unwrap();
     let new_user = || {

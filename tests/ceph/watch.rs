@@ -4,6 +4,7 @@
 use super::rescue::Guest;
 use crate::common::guest::USUAL;
 use crate::common::node::{DEFAULT, Node, new_vmid};
+use crate::common::watch_unit::{RESUMES, bounding_set, drop_in, with_rights_of_the_unit};
 use crate::common::{HANG, Lab, executable, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -14,6 +15,9 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+
+/// The same setting as in the systemd unit.
+const ARENAS: (&str, &str) = ("MALLOC_ARENA_MAX", "2");
 
 /// A process's resource usage.
 #[derive(Debug, Clone, Copy, Default)]
@@ -52,8 +56,12 @@ impl Watcher {
     }
 
     pub fn with(node: &Node, seconds: &str, options: &[&str]) -> Self {
-        // The same setting as in the systemd unit.
-        Self::in_env(node, seconds, options, &[("MALLOC_ARENA_MAX", "2")])
+        Self::in_env(node, seconds, options, &[ARENAS])
+    }
+
+    /// Starts it with the drop-in of docs/monitoring.md that contains `words`.
+    pub fn with_drop_in(node: &Node, seconds: &str, words: &str) -> Self {
+        Self::spawn(node, seconds, &[], &[ARENAS], drop_in(words))
     }
 
     pub fn in_env(
@@ -62,12 +70,21 @@ impl Watcher {
         options: &[&str],
         variables: &[(&str, &str)],
     ) -> Self {
+        let drop_in = if options.contains(&"--resume") { drop_in(RESUMES) } else { "" };
+        Self::spawn(node, seconds, options, variables, drop_in)
+    }
+
+    fn spawn(
+        node: &Node,
+        seconds: &str,
+        options: &[&str],
+        variables: &[(&str, &str)],
+        drop_in: &str,
+    ) -> Self {
         let keep = tempfile::tempdir().unwrap();
         let (out, metrics) = (keep.path().join("out"), keep.path().join("watch.prom"));
-        let mut command = node.command(["watch", "--json", "--every", seconds]);
-        if options.contains(&"--resume") {
-            command = with_rights_of_the_unit(&command);
-        }
+        let watch = node.command(["watch", "--json", "--every", seconds]);
+        let mut command = with_rights_of_the_unit(&watch, drop_in);
         command.args(options).arg("--metrics").arg(&metrics).envs(variables.iter().copied());
         command.stdin(Stdio::null());
         command
@@ -155,23 +172,6 @@ impl Drop for Watcher {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// Limits the command to the capabilities of the watcher's systemd unit, plus the one that
-/// docs/monitoring.md adds for `--resume`.
-fn with_rights_of_the_unit(watch: &Command) -> Command {
-    let unit = include_str!("../../packaging/rbd-preflight-watch.service");
-    let lines = unit.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
-    let capabilities = lines.chain(["CAP_SYS_PTRACE"]).flat_map(str::split_whitespace);
-    let set =
-        capabilities.map(|name| name.replace("CAP_", ",+").to_lowercase()).collect::<String>();
-    let mut command = Command::new("setpriv");
-    command
-        .arg(format!("--bounding-set=-all{set}"))
-        .arg(watch.get_program())
-        .args(watch.get_args());
-    command.envs(watch.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    command
 }
 
 /// Makes the guest appear to be running by writing its PID file.
@@ -297,16 +297,28 @@ fn a_storage_that_is_given_another_user_is_on_the_same_cluster() {
 struct Postfix(tempfile::TempDir);
 
 impl Postfix {
-    /// Starts Postfix and points the node's sendmail at it.
+    /// Starts Postfix. The watcher's rights do not let it enter Postfix's namespaces, so the node's
+    /// sendmail only saves its arguments and the mail for [`Postfix::deliver`].
     fn of(node: &Node) -> Self {
         let postfix = Self(tempfile::tempdir().unwrap());
         postfix.tool("start", &[]);
-        let script = format!(
-            "#!/bin/sh\nexec {TOOL} exec {} /usr/sbin/sendmail \"$@\"\n",
-            postfix.0.path().display()
-        );
+        let file = postfix.saved_mail().display().to_string();
+        let script = format!("#!/bin/sh\n(echo \"$*\"; cat) >{file}.new && mv {file}.new {file}\n");
         executable(&node.path("/usr/sbin/sendmail"), &script);
         postfix
+    }
+
+    fn saved_mail(&self) -> PathBuf {
+        self.0.path().join("mail")
+    }
+
+    /// Hands the saved mail to Postfix's sendmail, which runs with the watcher's rights.
+    fn deliver(&self) {
+        let line = "read -r arguments; exec setpriv \"$0\" /usr/sbin/sendmail $arguments";
+        let mut sendmail = Command::new(TOOL);
+        sendmail.arg("exec").arg(self.0.path()).args(["sh", "-c", line, &bounding_set("")]);
+        assert!(sendmail.stdin(File::open(self.saved_mail()).unwrap()).status().unwrap().success());
+        std::fs::remove_file(self.saved_mail()).unwrap();
     }
 
     fn tool(&self, what: &str, words: &[&str]) -> String {
@@ -343,6 +355,8 @@ fn root_gets_one_mail_of_a_disk_that_dies_also_from_a_watcher_that_is_started_ag
     let watcher = start();
     watcher.looks(1);
     node.lab.ceph(&["osd", "blocklist", "add", &address, "3600"]);
+    wait_until("the call of sendmail", HANG, || postfix.saved_mail().exists());
+    postfix.deliver();
     wait_until("the mail", HANG, || !postfix.subjects().is_empty());
     watcher.end();
     node.lab.ceph(&["osd", "blocklist", "rm", &address]);
@@ -350,6 +364,7 @@ fn root_gets_one_mail_of_a_disk_that_dies_also_from_a_watcher_that_is_started_ag
     // The blocklist entry is gone, but the disk is still dead.
     again.tells("disk-dead", 1);
     again.looks(2);
+    assert!(!postfix.saved_mail().exists(), "a second mail");
     assert_eq!(postfix.subjects(), [format!("pve1: disk is dead (guest {vmid})")]);
 }
 
@@ -462,8 +477,8 @@ fn a_node_without_sendmail_and_node_exporter_is_told_of_sendmail_once() {
     let again = start();
     again.looks(2);
     assert_eq!(again.complaints(), "");
-    let mut command =
-        node.command(["watch", "--every", "1", "--metrics", "/no/such/folder/watch.prom"]);
+    let watch = node.command(["watch", "--every", "1", "--metrics", "/no/such/folder/watch.prom"]);
+    let mut command = with_rights_of_the_unit(&watch, "");
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let loaded = || {
         std::fs::read_to_string(format!("/proc/{}/maps", child.id())).unwrap().contains("librados")
@@ -657,7 +672,8 @@ fn the_journal_gets_one_entry_with_its_fields() {
         "mount -t tmpfs none /run && exec \"$0\" \"$@\"",
         "/usr/bin/python3",
     ]);
-    command.arg(script).args(["CODE=io-errors", env!("CARGO_BIN_EXE_rbd-preflight"), "watch"]);
+    command.arg(script).args(["CODE=io-errors", "setpriv", &bounding_set("")]);
+    command.args([env!("CARGO_BIN_EXE_rbd-preflight"), "watch"]);
     command.env("RBD_PREFLIGHT_ROOT", node.path("/")).stdout(Stdio::piped());
     let child = command.spawn().unwrap();
     std::thread::scope(|scope| {

@@ -9,6 +9,7 @@ pub mod link;
 pub mod model;
 pub mod node;
 pub mod permit;
+pub mod watch_unit;
 
 use rbd_preflight::facts::pve::connection::Connection;
 use rbd_preflight::rbd::spec::Spec;

@@ -2,6 +2,7 @@
 
 use crate::common::kernel::{KRBD, KernelNode, LIBRBD, on_the_kernel};
 use crate::common::node::DEFAULT;
+use crate::common::watch_unit::drop_in;
 use crate::common::{succeed, tool, wait_until};
 use std::time::Duration;
 
@@ -22,11 +23,8 @@ pub fn install(node: &KernelNode<'_>) {
 
 /// Starts the watcher with the override from docs/monitoring.md that contains `word`.
 pub fn start_watcher(node: &KernelNode<'_>, word: &str) {
-    let lines = include_str!("../../docs/monitoring.md").split("```ini").skip(1);
-    let lines =
-        lines.map(|block| block.split("```").next().unwrap()).find(|block| block.contains(word));
     // No mail can leave the lab.
-    let lines = lines.unwrap().replace("admin@example.org", "root");
+    let lines = drop_in(word).replace("admin@example.org", "root");
     node.put(&format!("/etc/systemd/system/{WATCH}.d/override.conf"), &lines);
     node.must(&format!("systemctl daemon-reload && systemctl start {WATCH}"));
 }

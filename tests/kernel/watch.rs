@@ -4,6 +4,7 @@
 use crate::common::kernel::{KRBD, KernelNode, on_the_kernel, say};
 use crate::common::node::DEFAULT;
 use crate::common::wait_until;
+use crate::common::watch_unit::bounding_set;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -17,9 +18,10 @@ const SOON: Duration = Duration::from_secs(240);
 
 /// Starts the watcher as its unit does, and waits for its first check.
 fn watch(node: &KernelNode) {
+    let rights = bounding_set("");
     node.must(&format!(
-        "MALLOC_ARENA_MAX=2 setsid rbd-preflight watch --json --metrics {TOLD}.prom </dev/null \
-            >{TOLD} 2>&1 & echo $! >>/run/lab-holders"
+        "MALLOC_ARENA_MAX=2 setsid setpriv {rights} rbd-preflight watch --json \
+            --metrics {TOLD}.prom </dev/null >{TOLD} 2>&1 & echo $! >>/run/lab-holders"
     ));
     wait_until("the watcher's first look", SOON, || {
         node.run(&format!("test -s {TOLD}.prom")).code == 0

@@ -449,6 +449,16 @@ fn entries_for_this_node_are_told_together_and_those_of_others_and_of_daemons_ar
     assert_eq!(play.clusters(60, answer(&list[1..], &[])), ["over blocklist-entry"]);
 }
 
+/// Without a running guest, the watcher no longer reads the cluster's blocklist.
+#[test]
+fn entries_are_not_said_to_be_gone_when_the_last_guest_stops() {
+    let mut play = Play::librbd();
+    assert_eq!(play.clusters(30, answer(&["10.0.0.1:0/11"], &[])), ["blocklist-entry"]);
+    let now = play.at(60);
+    let lines = Vec::from_iter(play.watch.node(now, node(&[], &[])).iter().map(report::line));
+    assert!(lines.len() == 1 && lines[0].contains("or no guest that runs here"), "{lines:?}");
+}
+
 #[test]
 fn an_entry_for_the_whole_node_is_told_with_every_guest() {
     for entry in ["10.0.0.1:0/0", "10.0.0.0:0/24"] {

@@ -3,10 +3,12 @@
 use super::Guest;
 use crate::common::guest::{Started, USUAL};
 use crate::common::node::{finding, new_vmid};
+use crate::common::watch_unit::SEES_QEMUS_CLIENTS;
 use crate::common::{HANG, wait_until};
 use crate::watch::Watcher;
 use serde_json::{Value, json};
 use std::process::Stdio;
+use std::time::UNIX_EPOCH;
 
 impl Guest {
     fn wait_until_unwatched(&self, image: &str) {
@@ -70,7 +72,15 @@ fn the_watcher_reports_a_guest_that_was_fenced_before_its_first_look() {
     });
     assert_eq!(guest.remedies().len(), 2);
 
-    let watcher = Watcher::with(&guest.node, "1", &[]);
+    // As shipped, the watcher cannot tell that program's watch from QEMU's. docs/monitoring.md
+    // names this gap, and the drop-in that closes it.
+    let shipped = Watcher::with(&guest.node, "1", &[]);
+    shipped.tells("disk-dead", 1);
+    shipped.looks(2);
+    assert_eq!(shipped.tells("disk-dead", 1)[0]["disk"], "efidisk0");
+    shipped.end();
+
+    let watcher = Watcher::with_drop_in(&guest.node, "1", SEES_QEMUS_CLIENTS);
     let dead = watcher.tells("disk-dead", 2);
     let of_data = dead.iter().find(|event| event["disk"] == "scsi0").unwrap();
     assert_eq!(of_data["client"], owner, "{dead:#?}");
@@ -114,9 +124,13 @@ fn the_target_of_a_live_clone_is_told_to_wait_for_its_task() {
     let repair = node.run(["repair", &clone.to_string(), "--yes"]);
     assert!(repair.stdout.contains(&advice), "{repair:#?}");
 
-    node.write("/var/log/pve/tasks/active", &format!("{upid} 1 67000100 OK\n"));
-    let report = node.check(clone);
-    assert_ne!(finding(&report, "in-use-elsewhere")["remedy"]["text"], advice);
-    assert!(!metrics().contains("task-running"));
+    // The task has ended just now, or while the node's clock was eight hours ahead.
+    for ahead in [0, 8 * 3600] {
+        let end = UNIX_EPOCH.elapsed().unwrap().as_secs() + ahead;
+        node.write("/var/log/pve/tasks/active", &format!("{upid} 1 {end:08X} OK\n"));
+        let report = node.check(clone);
+        assert_ne!(finding(&report, "in-use-elsewhere")["remedy"]["text"], advice, "{ahead}");
+        assert!(!metrics().contains("task-running"));
+    }
     source.assert_whole();
 }

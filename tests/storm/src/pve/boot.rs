@@ -1,6 +1,10 @@
 //! What a host does once it has power: Ceph's daemons, the package's units, and the start of all
 //! guests.
 
+#[allow(dead_code)]
+#[path = "../../../common/watch_unit.rs"]
+mod watch_unit;
+
 use super::config::{self, has_quorum};
 use super::{Outcome, task};
 use crate::layout::{IN_HOST, scaled};
@@ -39,13 +43,16 @@ pub fn boot() -> ExitCode {
     }
     if Path::new(&program).exists() {
         // As in packaging/rbd-preflight-watch.service, which is started anew when it ends.
-        let watch = "while :; do echo begins; rbd-preflight watch --mail off --every 10; echo \
-            \"ended with $?\"; sleep 10; done";
+        let watch = "while :; do echo begins; setpriv \"$0\" rbd-preflight watch --mail off \
+            --every 10; echo \"ended with $?\"; sleep 10; done";
         let mut unit = Command::new("sh");
+        let mut drop_in = "";
         if Path::new(IN_HOST).join(RESUMES).exists() {
-            unit.env("RBD_PREFLIGHT_RESUME", "true");
+            unit.env(watch_unit::RESUMES, "true");
+            drop_in = watch_unit::drop_in(watch_unit::RESUMES);
         }
-        let _ = log_to(unit.args(["-c", watch]), "watch").spawn();
+        let rights = watch_unit::bounding_set(drop_in);
+        let _ = log_to(unit.args(["-c", watch, &rights]), "watch").spawn();
     }
     let _ = write(READY, "");
     let _ = write("/run/state", "running\n");
