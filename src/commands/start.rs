@@ -76,7 +76,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let is_owner_away = findings.iter().any(|it| it.code == Code::GuestOnOtherNode && it.stops());
     match begin(&first) {
         Begin::Go => {}
-        Begin::Runs if is_silent_after_failure(&session, &Tasks::latest(root).facts()) => {
+        Begin::Runs if is_silent_after_failure(&session, &Tasks::of_this_boot(root).facts()) => {
             let why = "its last start has failed, and has left a QEMU process that does not \
                 answer. The VM cannot be started until that process exits";
             return Err(not_started(&session, Exit::Stopped, why));

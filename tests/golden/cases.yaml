@@ -828,7 +828,7 @@ cases:
         qemu: { known: { status: io-error, failed: { scsi0: failed }, pausing: [scsi0], drives: [ *librbd-drive, { <<: *krbd-drive, has_shown_errors: true } ] } }
       disks: { scsi1: { linked_device: rbd0, reading: { found: { lock: *own-lock } } } }
   - name: disk-dead-of-a-paused-guest-during-its-backup
-    finds: task-running
+    finds: disk-dead
     survey:
       guest: { lock: backup }
       clusters: *fenced-kernel

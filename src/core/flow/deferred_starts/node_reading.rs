@@ -22,7 +22,7 @@ pub fn apply_settings(facts: &mut GuestFacts, settings: &GuestSettings) {
 /// that the VM runs: one that waits for Ceph outlives its start, and usually exits when Ceph is
 /// back.
 pub fn has_failed_to_start(tasks: &[TaskFacts], vmid: u32) -> bool {
-    let last = tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid));
+    let last = tasks.iter().rfind(|task| task.may_have_launched(vmid));
     last.is_some_and(|task| matches!(task.status, TaskStatus::Failed(_) | TaskStatus::Stopped))
 }
 

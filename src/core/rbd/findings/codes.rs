@@ -880,7 +880,8 @@ codes! { findings {
         "the OSD blocklist has entries for earlier clients of this node; as far as is known, no \
             running guest uses one of them. Crashed guests, broken locks and a failover of \
             ceph-mgr leave such entries behind"
-        "the entries are gone"
+        "the entries are gone, their clients have turned out to be in use, or no guest that runs \
+            here has a disk in that Ceph cluster"
         "nothing, if you know the cause";
 } }
 
