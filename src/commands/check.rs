@@ -7,7 +7,8 @@ use crate::commands::checker::Checker;
 use crate::commands::cli::{CheckFilter, CheckOptions};
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::{
-    advice_on_mode, check_here, for_display, gravest, guests, other_nodes, print_exactly, saved_survey, show,
+    advice_on_mode, check_here, for_display, gravest, guests, other_nodes, print_exactly,
+    saved_survey, show,
 };
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;

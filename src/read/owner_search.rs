@@ -7,6 +7,7 @@ use crate::facts::ceph::pools::PoolName;
 use crate::facts::lock_owner::{
     disks_needing_owner_search, owner_without_watch, searches_only_own_images,
 };
+use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{OwnerLook, Survey};
 use crate::rbd::address::same_client;
@@ -247,7 +248,8 @@ impl ClusterWatches {
                 };
                 let left = until.saturating_duration_since(Instant::now());
                 let mut unsearched = UnsearchedPools::from([(pool_of(&storage.section), None)]);
-                if !seen.ask(root, &storage.section, fsid, &search, left, &mut unsearched) {
+                let route = SearchRoute::of(root, surveys, &storage.section);
+                if !seen.ask(route, fsid, &search, left, &mut unsearched) {
                     seen.unread.extend(unsearched.into_values().flatten().map(|it| it.to_string()));
                 }
             }
@@ -308,7 +310,13 @@ impl ClusterWatches {
                 others,
                 finishes_others,
             };
-            if seen.ask(root, storage, fsid, &search, left, &mut unsearched) {
+            if seen.ask(
+                SearchRoute::of(root, surveys, storage),
+                fsid,
+                &search,
+                left,
+                &mut unsearched,
+            ) {
                 everywhere = false;
                 users.insert(&storage.username);
             }
@@ -330,14 +338,13 @@ impl ClusterWatches {
     /// that its user may not list are added to `unsearched`.
     fn ask(
         &mut self,
-        root: &Root,
-        storage: &RbdStorage,
+        SearchRoute { storage, connection }: SearchRoute<'_>,
         fsid: &str,
         search: &Search,
         limit: Duration,
         unsearched: &mut UnsearchedPools,
     ) -> bool {
-        let reading = match connection(root, storage) {
+        let reading = match connection {
             Ok(connection) => read_watches(&connection, search, limit),
             Err(failure) => Reading::Unknown(failure),
         };
@@ -396,5 +403,23 @@ impl ClusterWatches {
         let locks = self.locks.iter().filter(|(owner, _)| *owner == client);
         let locks: Vec<&str> = locks.map(|(_, lock)| lock.as_str()).collect();
         if locks.is_empty() { None } else { Some(locks.join("\n")) }
+    }
+}
+
+/// A storage through which a search reaches the cluster.
+struct SearchRoute<'a> {
+    storage: &'a RbdStorage,
+    connection: Result<Connection, Failure>,
+}
+
+impl<'a> SearchRoute<'a> {
+    /// Takes QEMU's connection if a survey had to, because the storage's own key does not work.
+    fn of(root: &Root, surveys: &[Survey], storage: &'a RbdStorage) -> Self {
+        let mut surveyed = surveys.iter().filter_map(|survey| survey.storages.get(&storage.id));
+        let connection = match surveyed.find(|facts| facts.unusable_key.is_some()) {
+            Some(facts) => Ok(facts.connection.clone()),
+            None => connection(root, storage),
+        };
+        Self { storage, connection }
     }
 }

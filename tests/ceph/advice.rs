@@ -436,8 +436,7 @@ fn monhost_is_written_as_proxmox_takes_it() {
     assert!(written.contains(&format!("\tmonhost {address}\n")), "{written}");
 }
 
-/// Authentication is disabled, but Proxmox VE offers a key as long as the storage has a keyring.
-fn without_cephx_the_keyring_is_moved_away() {
+pub fn lab_without_cephx() -> Lab {
     const SWITCH_OFF: &str = r#"
         "$0" osd-down "$1"
         pid=$(cut -d' ' -f1 "$1/run/mon.pid")
@@ -460,7 +459,12 @@ fn without_cephx_the_keyring_is_moved_away() {
         bash
     });
     assert_eq!(ran.code, 0, "{ran:?}");
-    let (node, vmid) = (Node::on(lab), new_vmid());
+    lab
+}
+
+/// Authentication is disabled, but Proxmox VE offers a key as long as the storage has a keyring.
+fn without_cephx_the_keyring_is_moved_away() {
+    let (node, vmid) = (Node::on(lab_without_cephx()), new_vmid());
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
     let found = cure(&node, vmid, Code::ClusterAuthFailed);

@@ -2,7 +2,7 @@
 //! Each VM is started twice by the stand-in for `qm`, with a real QEMU: as a twin without the hook,
 //! and with it. The hook must refuse only what fails anyway.
 
-use crate::advice::run_all;
+use crate::advice::{lab_without_cephx, run_all};
 use crate::common::guest::rom;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid, program};
 use crate::common::{HANG, Lab, executable, wait_until};
@@ -164,6 +164,15 @@ fn without_a_keyring_qemu_is_the_administrator_with_every_machine_version() {
     assert_both_start(&node, "vms", NEW, "monitors-not-named");
 }
 
+/// Proxmox VE makes `rbd` insist on cephx if the storage has a keyring. QEMU goes by ceph.conf.
+#[test]
+fn a_keyring_that_was_left_when_cephx_was_turned_off_does_not_stop_qemu() {
+    let node = node_on(lab_without_cephx());
+    for machine in [NEW, OLD] {
+        assert_both_start(&node, "ceph-librbd", machine, "cluster-auth-failed");
+    }
+}
+
 #[test]
 fn a_hibernation_state_is_opened_with_the_storages_key() {
     let node = node_on(Lab::shared());
@@ -272,6 +281,20 @@ fn disks_that_are_read_with_qemus_key_are_protected_but_never_changed() {
 
     run_all(&node, finding(&node.check(vm.vmid), "cluster-auth-failed"));
     assert!(!node.run(["check", &vmid]).stdout.contains("cluster-auth-failed"));
+}
+
+#[test]
+fn the_lock_of_a_killed_qemu_is_judged_with_qemus_key_and_left_to_qemu() {
+    let node = node_with_old_key();
+    let vm = Vm::hooked(&node, "ceph-librbd", NEW);
+    node.lab.writer(&vm.image()).kill();
+    let is_unwatched = || node.lab.rbd(&["status", &vm.image()]).contains("Watchers: none");
+    wait_until("the watch to expire", HANG, is_unwatched);
+    let report = node.check(vm.vmid).to_string();
+    assert!(report.contains("lock-stale") && !report.contains("not looked into"), "{report}");
+    assert!(!report.contains("no storage led to"), "{report}");
+    vm.assert_starts();
+    assert_eq!(node.journal().len(), 0);
 }
 
 #[test]

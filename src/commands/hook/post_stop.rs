@@ -8,7 +8,6 @@ use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::maps_without_hook::start_by_hand;
 use crate::facts::pve::config_types::Kind;
-use crate::facts::pve::guest::Disk;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
 use crate::flow::world::RunEvent;
@@ -57,7 +56,7 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
     });
     // Ceph is asked only once. If the next start may depend on its answer, a slow node gets more
     // than `connect_timeout`. The watchdog still ends the hook early unless a client is dead.
-    let has_early_disk = session.guest.disks.iter().any(Disk::is_mapped_without_hook);
+    let has_early_disk = session.guest.has_disk_mapped_without_hook();
     let patience = if has_early_disk { Patience::OneCheck } else { Patience::Brief };
     match RepairRun::new(&world, policy, deadlines).repair(patience) {
         Ok(report) => tell_outcome(&report, policy, work),

@@ -3,7 +3,7 @@
 
 use crate::change::hook::phase::HookPhase;
 use crate::commands::hook::messages::say_and_log;
-use crate::facts::pve::guest::{Disk, Guest};
+use crate::facts::pve::guest::Guest;
 use crate::flow::world::RunEvent;
 use crate::plan::next_start::NeededChanges;
 use crate::rbd::action::Action;
@@ -71,7 +71,7 @@ impl UnfinishedWork {
     /// Sets the guest that has stopped, and what to do if its next start fails.
     pub fn set_stopped(&self, guest: &Guest, advice: Advice) {
         let mut left = self.left();
-        left.has_early_disk = guest.disks.iter().any(Disk::is_mapped_without_hook);
+        left.has_early_disk = guest.has_disk_mapped_without_hook();
         left.advice = Some(advice);
     }
 

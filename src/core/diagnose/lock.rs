@@ -217,6 +217,12 @@ fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
     if !others.iter().all(is_lost) {
         texts.push(Code::InUseElsewhere.remedy().to_owned());
     }
+    let mut add_once = |advice: Advice| {
+        let text = advice.text();
+        if !texts.contains(&text) {
+            texts.push(text);
+        }
+    };
     for watcher in others {
         let advice = match place(watcher) {
             Some(WatcherLocation::ThisNode(Some(program))) if program == ITS_KERNEL => {
@@ -232,10 +238,7 @@ fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
             Some(WatcherLocation::Node { name, guests }) if guests.is_empty() => {
                 // HA moves the config away from a node that it has fenced. If the fence has failed,
                 // the guest still runs there.
-                let power_off = Advice::PowerOffFencedNode { node: name.clone() }.text();
-                if !texts.contains(&power_off) {
-                    texts.push(power_off);
-                }
+                add_once(Advice::PowerOffFencedNode { node: name.clone() });
                 if !watcher.is_kernel_client() {
                     continue;
                 }
@@ -246,10 +249,7 @@ fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
             }
             Some(WatcherLocation::Node { .. }) | None => continue,
         };
-        let text = advice.text();
-        if !texts.contains(&text) {
-            texts.push(text);
-        }
+        add_once(advice);
     }
     let is_away = |watcher: &&&Watcher| !image.survey.node.has_client(&watcher.address);
     let fences: Vec<String> = others

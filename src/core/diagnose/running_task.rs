@@ -3,6 +3,7 @@
 //!
 //! Only the advice changes: whatever stops a start still does.
 
+use crate::diagnose::disk_of;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::watchers::ImageClients;
 use crate::facts::krbd::holders::Holder;
@@ -47,8 +48,7 @@ fn blocks_after_task(finding: &Finding) -> bool {
 }
 
 fn explains(survey: &Survey, task: &RunningTask, finding: &Finding) -> bool {
-    let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
-    let Some(disk) = disk else { return false };
+    let Some(disk) = disk_of(survey, finding) else { return false };
     match finding.code {
         Code::InUseElsewhere => has_all_clients(survey, task, disk),
         Code::MappingBusy | Code::MappingLeftover => has_all_holders(survey, task, disk),

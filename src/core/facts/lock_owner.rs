@@ -186,4 +186,19 @@ mod tests {
         let unread = ["rbd/a: (1) Operation not permitted".to_owned()];
         assert!(matches!(look(&unread, 90), LockOwnerLiveness::Unknown(_)));
     }
+
+    #[test]
+    fn only_a_start_by_ha_limits_the_search_and_only_for_a_librbd_owner() {
+        let is_limited = |is_start_by_ha, cookie: &str| {
+            let mut survey = crate::samples::sample_survey();
+            survey.node.client_evidence.is_start_by_ha = is_start_by_ha;
+            let (client, address) = ("client.4140".to_owned(), "10.0.0.1:0/1".to_owned());
+            let owner = Locker { client, cookie: cookie.to_owned(), address };
+            searches_only_own_images(&survey, &owner)
+        };
+        assert!(is_limited(true, "auto 140192430251296"));
+        assert!(!is_limited(false, "auto 140192430251296"));
+        assert!(!is_limited(true, "auto 18446462598732840961"));
+        assert!(!is_limited(true, "set by hand"));
+    }
 }

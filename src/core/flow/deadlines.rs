@@ -64,7 +64,7 @@
 use crate::diagnose::rebuild_budget;
 use crate::diagnose::start_verdict::WaitReason;
 use crate::facts::boot::Starter;
-use crate::facts::pve::guest::{Disk, Guest};
+use crate::facts::pve::guest::Guest;
 use crate::plan::urgency::Urgency;
 use crate::rbd::action::{Action, ActionReport};
 use crate::settings::GuestSettings;
@@ -223,7 +223,7 @@ impl Deadlines {
         policy: &Policy,
         guest: &Guest,
     ) -> Option<Duration> {
-        if !guest.disks.iter().any(Disk::is_mapped_without_hook) {
+        if !guest.has_disk_mapped_without_hook() {
             return None;
         }
         Some(self.watchdog.max(begun + policy.settings.deadline))
@@ -307,6 +307,7 @@ impl Deadlines {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::facts::pve::guest::Disk;
     use crate::rbd::action::Change;
     use crate::rbd::features::Features;
     use crate::samples::action;

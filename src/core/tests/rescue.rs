@@ -300,7 +300,7 @@ fn a_guest_whose_disk_others_may_have_changed_is_not_resumed() {
 #[test]
 fn what_is_not_safe_is_refused() {
     type Change = fn(&mut Case);
-    let cases: [(&str, Instead, Change); 24] = [
+    let cases: [(&str, Instead, Change); 25] = [
         ("is not running", Instead::Again, |case| {
             case.survey["node"]["running"] = json!({ "known": false })
         }),
@@ -312,6 +312,12 @@ fn what_is_not_safe_is_refused() {
         }),
         ("config is locked (migrate)", Instead::Again, |case| {
             case.survey["guest"]["lock"] = json!("migrate")
+        }),
+        ("key of the storage ceph-vm does not work", Instead::Again, |case| {
+            case.survey["storages"]["ceph-vm"]["unusable_key"] = json!({
+                "connection": { "user": "admin" },
+                "failure": { "what": "connect", "errno": 13, "message": "Permission denied" },
+            });
         }),
         ("next request will fail", Instead::Suspend, |case| {
             case.machine.status = "running".to_owned();

@@ -305,6 +305,11 @@ impl Guest {
         self.kind.tool()
     }
 
+    /// Whether the kernel can map one of its disks before any hook has run.
+    pub fn has_disk_mapped_without_hook(&self) -> bool {
+        self.disks.iter().any(Disk::is_mapped_without_hook)
+    }
+
     /// Whether it is a Windows VM.
     pub fn is_windows(&self) -> bool {
         self.kind == Kind::Qemu

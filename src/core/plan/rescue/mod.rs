@@ -22,7 +22,7 @@ use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::diagnose::mapping::is_own_process;
 use crate::diagnose::paused::is_open_in_guest;
 use crate::diagnose::paused::rescue_until;
-use crate::diagnose::safety::allow_guest;
+use crate::diagnose::safety::{allow_guest, allow_storage};
 use crate::diagnose::stale_object_map::{MapUnread, flags_before_resume};
 use crate::diagnose::unmapping::unmap;
 use crate::diagnose::write_caches::{CacheDoubt, rule_out_caches};
@@ -193,6 +193,9 @@ pub fn steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
     survey.disks.retain(|disk| is_open_in_guest(scene.survey, disk));
     let (scene, machine) = (&Scene { survey: &survey, ..*scene }, scene.machine);
     allow_guest(&survey).map_err(again)?;
+    for storage in survey.disks.iter().filter_map(|disk| survey.storage_of(disk)) {
+        allow_storage(storage).map_err(again)?;
+    }
     let dead = dead_disks(scene)?;
     let fenced = fenced_disks(scene)?;
     let mut steps = Vec::new();
