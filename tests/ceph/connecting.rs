@@ -27,6 +27,12 @@ fn node() -> (Node, u32) {
     node_on(Lab::shared(), "ceph-librbd")
 }
 
+/// Gives the VM a cloud-init drive, so that its start needs the storage's key whatever QEMU finds.
+fn with_cloudinit(node: &Node, vmid: u32, storage: &str) {
+    let cloudinit = format!("ide2: {storage}:vm-{vmid}-cloudinit,media=cdrom");
+    node.vm(vmid, &format!("scsi0: {storage}:vm-{vmid}-disk-0,size=8M\n{cloudinit}\n"));
+}
+
 /// Returns the value of `mon_host` in a lab's ceph.conf.
 fn mon_host(lab: &Lab) -> String {
     let conf = std::fs::read_to_string(lab.conf()).unwrap();
@@ -246,7 +252,7 @@ fn a_user_whose_prefix_is_doubled_and_a_keyring_of_somebody_else_are_named() {
     node.assert_healthy(vmid);
 
     std::fs::copy(node.lab.keyring("poor"), node.path(KEYRING)).unwrap();
-    node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
+    with_cloudinit(&node, vmid, "ceph-librbd");
     let report = node.check(vmid);
     let detail = stopper(&report, "keyring-without-user");
     assert!(detail.contains("no key for client.admin; it has the key of client.poor"), "{detail}");
@@ -258,6 +264,7 @@ fn a_user_whose_prefix_is_doubled_and_a_keyring_of_somebody_else_are_named() {
 #[test]
 fn a_keyring_that_is_not_there_is_named_by_its_file() {
     let (node, vmid) = node();
+    with_cloudinit(&node, vmid, "ceph-librbd");
     std::fs::remove_file(node.path(KEYRING)).unwrap();
     let detail = stopper(&node.check(vmid), "keyring-missing");
     assert!(detail.contains("there is no /etc/pve/priv/ceph/ceph-librbd.keyring"), "{detail}");
@@ -268,6 +275,7 @@ fn a_keyring_that_is_not_there_is_named_by_its_file() {
 #[test]
 fn only_a_key_that_the_monitors_refused_is_told_as_refused() {
     let (node, vmid) = node();
+    with_cloudinit(&node, vmid, "ceph-librbd");
     let key = std::fs::read_to_string(node.lab.keyring("vms")).unwrap();
     node.write(KEYRING, &key.replace("[client.vms]", "[client.admin]"));
     let detail = stopper(&node.check(vmid), "cluster-auth-failed");

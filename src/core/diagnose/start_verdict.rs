@@ -4,6 +4,7 @@
 //! The hook, `start`, `repair`, `check`, `rehearse` and the report all get these answers from here.
 
 use crate::base::exit::Exit;
+use crate::diagnose::disk_of;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::mapping::has_old_process;
 use crate::facts::boot::Starter;
@@ -376,10 +377,13 @@ impl<'a> StartVerdict<'a> {
     }
 
     /// Whether a failed reading may succeed the next time, which it cannot if this node lacks
-    /// something.
+    /// something, or if only QEMU understands the image's name.
     fn may_read_later(self, survey: &Survey) -> bool {
-        survey.is_unanswered()
-            || self.failed_readings().any(|finding| !finding.code.has(Trait::OfThisNode))
+        let is_lasting = |finding: &Finding| {
+            finding.code.has(Trait::OfThisNode)
+                || disk_of(survey, finding).is_some_and(|disk| disk.disk.split_by_qemu)
+        };
+        survey.is_unanswered() || !self.failed_readings().all(is_lasting)
     }
 
     fn first_wait_reason(self, survey: &Survey) -> WaitReason {
