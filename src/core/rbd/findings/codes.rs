@@ -733,7 +733,7 @@ codes! { findings {
             is changed"
         Anytime
         "check that /etc/pve is mounted and responds (`systemctl status pve-cluster corosync`), \
-            then try again";
+            then try again. If pve-cluster has failed, `journalctl -u pve-cluster` says why";
     NotChecked "not-checked" Note {Quiet}
         "not checked: mode: off"
         Anytime
@@ -864,7 +864,7 @@ codes! { findings {
         "Proxmox VE's files cannot be read, so it is not known which guests run here. The \
             watcher still checks the guests that it knew before"
         "Proxmox VE's files can be read again"
-        "check `systemctl status pve-cluster`, or the settings file that is named";
+        "check `journalctl -u pve-cluster`, or the settings file that is named";
     CannotLook "cannot-look" Warning
         "bc1a96fa817d47aebd56f2e456ba838a"
         "disks cannot be watched"
