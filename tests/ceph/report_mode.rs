@@ -389,12 +389,16 @@ const LIST: &str = "journalctl -t rbd-preflight CODE=would-act";
 
 /// Returns what [`LIST`] prints after the hook has run for these guests.
 pub fn listed_after(node: &Node, phase: &str, vmids: &[u32]) -> String {
+    listed_by(LIST, node, phase, vmids)
+}
+
+fn listed_by(list: &str, node: &Node, phase: &str, vmids: &[u32]) -> String {
     let mut listed = String::new();
     wait_until("checks that end in time", Duration::from_secs(300), || {
         let tool = node.command([]);
         let mut week = Command::new("unshare");
         week.args(["--mount", "sh", "-euc", WITH_JOURNALD]).arg(tool.get_program());
-        week.args(vmids.iter().map(u32::to_string)).env("LIST", LIST).env("PHASE", phase);
+        week.args(vmids.iter().map(u32::to_string)).env("LIST", list).env("PHASE", phase);
         week.envs(tool.get_envs().filter_map(|(name, value)| Some((name, value?))));
         let ran = Ran::of(week);
         assert_eq!(ran.code, 0, "{ran:?}");
@@ -427,11 +431,15 @@ fn the_journal_lists_the_starts_that_matter() {
 
 #[test]
 fn an_escape_sequence_in_a_name_is_visible_in_the_journal() {
-    let node = reporting(Node::new());
-    let guest = vm(&node, "ceph-librbd", Some("layering,exclusive-lock"));
+    let node = Node::new();
+    let repaired = vm(&node, "ceph-librbd", Some("layering,exclusive-lock"));
     // An object map that is enabled later is invalid, also in the snapshots.
-    node.lab.rbd(&["snap", "create", &format!("{}@monday\u{1b}[2J", guest.image)]);
-    node.lab.rbd(&["feature", "enable", &guest.image, "object-map"]);
-    let listed = listed_after(&node, "pre-start", &[guest.vmid]);
-    assert!(listed.contains("monday\\u{1b}[2J"), "{listed}");
+    node.lab.rbd(&["snap", "create", &format!("{}@monday\u{1b}[2J", repaired.image)]);
+    node.lab.rbd(&["feature", "enable", &repaired.image, "object-map"]);
+    // This guest's entry shows that the journal has all earlier ones.
+    let last = vm(&node, "ceph-librbd", None).vmid;
+    node.write("/etc/pve/rbd-preflight.yaml", &format!("guests: {{{last}: {{mode: report}}}}\n"));
+    let all = "journalctl --all -t rbd-preflight";
+    let listed = listed_by(all, &node, "pre-start", &[repaired.vmid, last]);
+    assert!(listed.contains("monday\\u{1b}[2J") && !listed.contains('\u{1b}'), "{listed:?}");
 }
