@@ -310,13 +310,8 @@ impl ClusterWatches {
                 others,
                 finishes_others,
             };
-            if seen.ask(
-                SearchRoute::of(root, surveys, storage),
-                fsid,
-                &search,
-                left,
-                &mut unsearched,
-            ) {
+            let route = SearchRoute::of(root, surveys, storage);
+            if seen.ask(route, fsid, &search, left, &mut unsearched) {
                 everywhere = false;
                 users.insert(&storage.username);
             }

@@ -144,6 +144,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("GroupsNotBackYet", GROUP_COMES_BACK),
     ("RecoverGroups", GROUP_COMES_BACK),
     ("ClocksApart", Nowhere(ONLY_SHOWS)),
+    ("CheckSlowMonitors", Nowhere(ONLY_SHOWS)),
     ("StartOsds", Nowhere(BY_SYSTEMD)),
     ("RestartOsd", Nowhere(BY_SYSTEMD)),
     ("StartExternalOsds", Nowhere(ONLY_SHOWS)),

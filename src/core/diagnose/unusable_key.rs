@@ -42,7 +42,8 @@ pub fn only_connection_of_start(
     by_blockdev: Option<bool>,
 ) -> Option<Connection> {
     let disks = guest.disks.iter().filter(|disk| disk.storage == storage.section.id);
-    let disks: Vec<&Disk> = disks.filter(|disk| is_part_of_start(disk)).collect();
+    let disks: Vec<&Disk> =
+        disks.filter(|disk| disk.is_needed_at_start() && !disk.is_dropped()).collect();
     for form in [true, false] {
         let is_possible = by_blockdev.is_none_or(|known| known == form);
         if is_possible && !disks.iter().any(|disk| needs_rbd(disk, form)) {
@@ -50,11 +51,6 @@ pub fn only_connection_of_start(
         }
     }
     None
-}
-
-fn is_part_of_start(disk: &Disk) -> bool {
-    let is_dropped = disk.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option);
-    disk.is_needed_at_start() && !is_dropped
 }
 
 /// Whether Proxmox VE runs `rbd` for this disk during a start, and fails if `rbd` does.

@@ -583,6 +583,6 @@ impl DiskFacts {
     /// Whether PVE drops the disk's line because of what is or may be a mistake in it, and not of
     /// an option that a newer PVE may know.
     pub fn is_dropped(&self) -> bool {
-        self.disk.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option)
+        self.disk.is_dropped()
     }
 }

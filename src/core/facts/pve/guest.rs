@@ -148,10 +148,14 @@ impl Disk {
         }
     }
 
+    /// Whether Proxmox VE ignores its line. An unknown option may be one of a newer release.
+    pub fn is_dropped(&self) -> bool {
+        self.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option)
+    }
+
     /// Whether the guest keeps it open while running. A hibernation state is only read once.
     pub fn is_open_while_running(&self) -> bool {
-        let is_dropped = self.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option);
-        !self.unopened && self.role != Role::Vmstate && !is_dropped
+        !self.unopened && self.role != Role::Vmstate && !self.is_dropped()
     }
 
     /// Whether it is one of QEMU's librbd drives, which get `-blockdev` since machine version 10.0.
