@@ -13,8 +13,8 @@ use crate::commands::{
 };
 use crate::diagnose::rebuild_budget;
 use crate::facts::pve::guest::Disk;
-use crate::flow::deadlines::Deadlines;
-use crate::flow::repair::{Patience, RepairRun};
+use crate::flow::deadlines::{Deadlines, Patience};
+use crate::flow::repair::RepairRun;
 use crate::flow::world::RunEvent;
 use crate::flow::world::SurveyLimits;
 use crate::node::guest::RealGuest;

@@ -7,7 +7,7 @@ pub mod layout;
 pub mod mail;
 pub mod many_guests;
 pub mod prometheus;
-mod same_problems;
+pub mod same_problems;
 pub mod text;
 
 use crate::diagnose::start_verdict::Verdict;

@@ -428,24 +428,24 @@ pub fn finding_line(finding: &Finding) -> String {
     )
 }
 
-/// Formats each problem on one line. If its disks differ in what was seen, the first stands for
-/// all. Failed readings are the exception, because each error may have another cause.
+/// Formats each problem on one line.
 pub fn problem_lines<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<String> {
-    let mut lines = Vec::new();
-    for group in same_problems(findings) {
-        let first = group[0];
-        let detail = if group.iter().all(|finding| finding.detail == first.detail) {
-            first.short_detail()
-        } else if first.severity == Severity::Unknown || first.detail.is_empty() {
-            lines.extend(group.into_iter().map(finding_line));
-            continue;
-        } else {
-            format!("for example, {}: {}", place(&[first], false), first.short_detail())
-        };
-        let disks = Some(place(&group, false)).filter(|disks| !disks.is_empty());
-        lines.push(sentence(disks.as_deref(), &first.summary, &detail, first.code.name()));
-    }
-    lines
+    same_problems(findings).iter().flat_map(|group| lines_of_problem(group)).collect()
+}
+
+/// Formats a group of [`same_problems`]. If its disks differ in what was seen, the first stands for
+/// all. Failed readings get a line each, because each error may have another cause.
+pub fn lines_of_problem(group: &[&Finding]) -> Vec<String> {
+    let first = group[0];
+    let detail = if group.iter().all(|finding| finding.detail == first.detail) {
+        first.short_detail()
+    } else if first.severity == Severity::Unknown || first.detail.is_empty() {
+        return group.iter().copied().map(finding_line).collect();
+    } else {
+        format!("for example, {}: {}", place(&[first], false), first.short_detail())
+    };
+    let disks = Some(place(group, false)).filter(|disks| !disks.is_empty());
+    vec![sentence(disks.as_deref(), &first.summary, &detail, first.code.name())]
 }
 
 /// `scsi0: the image does not exist in its pool (no image rbd/vm-516-disk-0) [image-missing]`

@@ -8,8 +8,8 @@ use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::maps_without_hook::start_by_hand;
 use crate::facts::pve::config_types::Kind;
-use crate::flow::deadlines::Deadlines;
-use crate::flow::repair::{Patience, RepairRun};
+use crate::flow::deadlines::{Deadlines, Patience};
+use crate::flow::repair::RepairRun;
 use crate::flow::world::RunEvent;
 use crate::node::guest::RealGuest;
 use crate::plan::assessment::GuestReport;
@@ -17,7 +17,7 @@ use crate::plan::next_start::obstacles;
 use crate::rbd::action::ActionReport;
 use crate::rbd::findings::Advice;
 use crate::read::pve::{container, guest_flock};
-use crate::report::layout::group_similar;
+use crate::report::same_problems::same_problems;
 use crate::report::text;
 use crate::settings::policy::Policy;
 use std::time::Duration;
@@ -54,10 +54,7 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
             print_event(event);
         }
     });
-    // Ceph is asked only once. If the next start may depend on its answer, a slow node gets more
-    // than `connect_timeout`. The watchdog still ends the hook early unless a client is dead.
-    let has_early_disk = session.guest.has_disk_mapped_without_hook();
-    let patience = if has_early_disk { Patience::OneCheck } else { Patience::Brief };
+    let patience = Patience::after_stop(&session.guest);
     match RepairRun::new(&world, policy, deadlines).repair(patience) {
         Ok(report) => tell_outcome(&report, policy, work),
         Err(error) => say_and_log(&format!(
@@ -80,12 +77,10 @@ fn tell_outcome(report: &GuestReport, policy: &Policy, work: &UnfinishedWork) {
         say_and_log(&format!(
             "{title}: the stop itself succeeded, but the next start {is} blocked"
         ));
-        let groups =
-            group_similar(obstacles, |one, other| one.remedy.unrepaired == other.remedy.unrepaired);
-        for group in groups {
+        for group in same_problems(obstacles) {
             let unrepaired = group[0].remedy.unrepaired.as_ref();
             let why = unrepaired.map(|why| format!("; not repaired: {why}")).unwrap_or_default();
-            for line in text::problem_lines(group) {
+            for line in text::lines_of_problem(&group) {
                 say_and_log(&(line + &why));
             }
         }

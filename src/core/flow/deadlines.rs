@@ -126,6 +126,27 @@ pub fn pause_after(failures: usize) -> Duration {
     Duration::from_secs(1 << failures.min(4))
 }
 
+/// How long a run waits for Ceph, and for clients that may be dead. Before a start, the first two
+/// variants are for starts that can be deferred. Other waits are the same for all three.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Patience {
+    /// Ceph is asked once, and has `connect_timeout` to answer.
+    Brief,
+    /// Ceph is asked once, and has `check_deadline` to answer.
+    OneCheck,
+    /// Ceph is retried until the deadline.
+    Deadline,
+}
+
+impl Patience {
+    /// After a stop, Ceph is asked only once. If the next start may depend on its answer, a slow
+    /// node gets more than `connect_timeout`. The watchdog still ends the hook early unless a client
+    /// is dead ([`Deadlines::after_stop`]).
+    pub fn after_stop(guest: &Guest) -> Self {
+        if guest.has_disk_mapped_without_hook() { Self::OneCheck } else { Self::Brief }
+    }
+}
+
 /// The deadlines of one run, as times since the boot. [`Duration::MAX`] is never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deadlines {
@@ -355,16 +376,20 @@ mod tests {
     fn only_a_disk_that_is_mapped_without_the_hook_is_worth_a_longer_wait() {
         let (begun, policy) = (seconds(1000), before_start().on(Trigger::AfterStop));
         let survey = crate::samples::sample_survey();
-        let ends = |before_hook| {
+        let guest = |before_hook| {
             let disks = vec![Disk { before_hook, ..survey.disks[1].disk.clone() }];
-            let guest = Guest { disks, ..survey.guest.clone() };
+            Guest { disks, ..survey.guest.clone() }
+        };
+        let ends = |before_hook| {
             [Deadlines::after_stop, Deadlines::after_start].map(|phase| {
-                let (usual, latest) = phase(begun, &policy, &guest);
+                let (usual, latest) = phase(begun, &policy, &guest(before_hook));
                 [usual.surveys, usual.watchdog, latest].map(|end| (end - begun).as_secs())
             })
         };
         assert_eq!(ends(false), [[4, 5, 5], [5, 7, 7]]);
         assert_eq!(ends(true), [[100, 5, 100], [30, 7, 100]]);
+        let patience = [false, true].map(|it| Patience::after_stop(&guest(it)));
+        assert_eq!(patience, [Patience::Brief, Patience::OneCheck]);
     }
 
     #[test]

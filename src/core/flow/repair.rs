@@ -20,8 +20,8 @@ use crate::diagnose::start_verdict::WaitReason;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{
-    Deadlines, FIRST_PAUSE, PMXCFS_WAIT, RUN_LOCK_WAIT, TimeLimit, longest_pause, longest_wait,
-    pause_after,
+    Deadlines, FIRST_PAUSE, PMXCFS_WAIT, Patience, RUN_LOCK_WAIT, TimeLimit, longest_pause,
+    longest_wait, pause_after,
 };
 use crate::flow::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
 use crate::plan::assessment::GuestReport;
@@ -53,18 +53,6 @@ const BEFORE_MAPS: Duration = Duration::from_secs(2);
 const AFTER_MAPS: Duration = Duration::from_secs(30);
 /// Extra delay before a client is rechecked, because the first sighting is stored in whole seconds.
 const ROUNDING: Duration = Duration::from_millis(1100);
-
-/// How long a run waits for Ceph, and for clients that may be dead. Before a start, the first two
-/// variants are for starts that can be deferred. Other waits are the same for all three.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
-    /// Ceph is asked once, and has `connect_timeout` to answer.
-    Brief,
-    /// Ceph is asked once, and has `check_deadline` to answer.
-    OneCheck,
-    /// Ceph is retried until the deadline.
-    Deadline,
-}
 
 pub struct RepairRun<'a, W> {
     world: &'a W,

@@ -2,8 +2,8 @@
 
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
-use crate::flow::deadlines::{Deadlines, FIRST_PAUSE};
-use crate::flow::repair::{Patience, RepairRun};
+use crate::flow::deadlines::{Deadlines, FIRST_PAUSE, Patience};
+use crate::flow::repair::RepairRun;
 use crate::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits};
 use crate::plan::change_source::allow_now;
 use crate::rbd::action::{Action, ActionReport, ActionResult};

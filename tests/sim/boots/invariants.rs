@@ -525,12 +525,19 @@ impl Machine {
                 continue;
             }
             let starts_alone = alone.history.has_started_safely && !history.has_ever_run;
-            let violation = if history.deferred_at.is_some() {
-                "1: promised, and never started"
-            } else if history.has_missed_ceph && (has_route || !starts_alone) {
-                "1: failed for want of Ceph, and never started"
+            let verdict = if history.deferred_at.is_some() {
+                Err("1: promised, and never started")
+            } else if history.has_missed_ceph && has_route {
+                Err("1: failed for want of Ceph, and never started")
+            } else if starts_alone && has_fault {
+                // A start that comes a second later may meet a lock or the loss of quorum.
+                Ok(excuses::OTHER_FAULT)
+            } else if starts_alone && history.has_missed_short_outage {
+                Ok(excuses::SHORT_OUTAGE_MISSED)
             } else if starts_alone {
-                "6: it starts without the tool, but not with it"
+                Err("6: it starts without the tool, but not with it")
+            } else if history.has_missed_ceph {
+                Ok(excuses::NO_ROUTE)
             } else {
                 if history.is_left_to_ha {
                     self.outcome.excuses.insert(excuses::LEFT_TO_HA);
@@ -539,29 +546,21 @@ impl Machine {
             };
             // HA gets one more chance, not three.
             let tries = if plan.by_ha { 1 } else { 3 };
-            let excuse = if history.is_out_of_time {
-                excuses::OUT_OF_TIME
+            let verdict = if history.is_out_of_time {
+                Ok(excuses::OUT_OF_TIME)
             } else if is_in_use {
-                excuses::DISK_STAYS_IN_USE
+                Ok(excuses::DISK_STAYS_IN_USE)
             } else if is_held_back {
-                excuses::HELD_BACK
+                Ok(excuses::HELD_BACK)
             } else if history.tries >= tries {
-                excuses::TRIES_USED_UP
-            } else if history.deferred_at.is_some() || history.has_missed_ceph && has_route {
-                self.violation(violation);
-                continue;
-            } else if !starts_alone {
-                excuses::NO_ROUTE
-            } else if has_fault {
-                // A start that comes a second later may meet a lock or the loss of quorum.
-                excuses::OTHER_FAULT
-            } else if history.has_missed_short_outage {
-                excuses::SHORT_OUTAGE_MISSED
+                Ok(excuses::TRIES_USED_UP)
             } else {
-                self.violation(violation);
-                continue;
+                verdict
             };
-            self.outcome.excuses.insert(excuse);
+            match verdict {
+                Ok(excuse) => self.outcome.excuses.extend([excuse]),
+                Err(violation) => self.violation(violation),
+            }
         }
         // HA restarts a VM for as long as its pool is dead, and each start may begin a new service.
         let is_restarted = |vmid: u32| {

@@ -8,9 +8,9 @@ use super::systemd::await_quorum;
 use crate::chance::seconds;
 use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
+use rbd_preflight::flow::deadlines::Patience;
 use rbd_preflight::flow::deferred_starts::hook::{HookAnswer, decide_start};
 use rbd_preflight::flow::deferred_starts::ledger::DiskState;
-use rbd_preflight::flow::repair::Patience;
 use rbd_preflight::settings::GuestSettings;
 use std::time::Duration;
 

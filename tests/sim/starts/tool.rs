@@ -19,8 +19,8 @@ use rbd_preflight::facts::ceph::image_meta::ImageMetaKey;
 use rbd_preflight::facts::pve::config_types::Kind;
 use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
-use rbd_preflight::flow::deadlines::Deadlines;
-use rbd_preflight::flow::repair::{Patience, RepairRun};
+use rbd_preflight::flow::deadlines::{Deadlines, Patience};
+use rbd_preflight::flow::repair::RepairRun;
 use rbd_preflight::flow::start::{TryOptions, start_with_tries};
 use rbd_preflight::flow::world::{
     ChangeBatch, Clock, GuestWorld, RunEvent, StartEvent, StartWorld, SurveyLimits,

@@ -1,10 +1,9 @@
 //! The hook's pre-start decision: whether a start proceeds, is deferred, or is cancelled.
 
 use crate::facts::boot::Starter;
-use crate::flow::deadlines::{PMXCFS_WAIT, SERVICE_RESTART};
+use crate::flow::deadlines::{PMXCFS_WAIT, Patience, SERVICE_RESTART};
 use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, HookNote};
 use crate::flow::deferred_starts::node_reading::NodeReading;
-use crate::flow::repair::Patience;
 use crate::flow::world::{FlowEvent, NodeReader, World};
 use anyhow::Result;
 use std::time::Duration;
