@@ -37,7 +37,9 @@ pub fn read_headers(root: &Root, vmid: u32, limit: Duration) -> Result<AnsweredH
     let answers = for_each(images, AT_ONCE, |(storage, image)| {
         let storage =
             storages.rbd(storage).ok_or_else(|| Failure::new(&what, "a storage is unknown"))?;
-        probe(&connection(root, storage)?, image, end)
+        with_either_key(&connection(root, storage)?, |connection| {
+            probe_header(connection, image.clone(), end.saturating_duration_since(Instant::now()))
+        })
     });
     for answer in answers {
         answer??;
@@ -45,13 +47,13 @@ pub fn read_headers(root: &Root, vmid: u32, limit: Duration) -> Result<AnsweredH
     Ok(AnsweredHeaders(()))
 }
 
-/// Reads one header. If the storage's own key does not work, the VM may be running with another.
-fn probe(connection: &Connection, image: Spec, end: Instant) -> Result<(), Failure> {
-    let left = || end.saturating_duration_since(Instant::now());
-    match (probe_header(connection, image.clone(), left()), connection.of_qemu(true)) {
-        (Err(failure), Some(of_qemu)) if !leaves_key_open(&failure) => {
-            probe_header(&of_qemu, image, left())
-        }
+/// Reads with the storage's own key. If that does not work, the VM may be running with another.
+fn with_either_key(
+    connection: &Connection,
+    read: impl Fn(&Connection) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    match (read(connection), connection.of_qemu(true)) {
+        (Err(failure), Some(of_qemu)) if !leaves_key_open(&failure) => read(&of_qemu),
         (answer, _) => answer,
     }
 }
@@ -82,6 +84,20 @@ mod tests {
     use crate::facts::pve::config_types::Kind;
     use crate::read::pve::guest::{ConfigSource, read_guest};
     use crate::read::pve::storage;
+
+    #[test]
+    fn qemus_key_is_tried_after_a_refusal_and_not_after_a_silence() {
+        let answers = |own: i32, of_qemu: Option<i32>| {
+            let read = |connection: &Connection| {
+                let errno = if connection.is_of_qemu { of_qemu } else { Some(own) };
+                errno.map_or(Ok(()), |errno| Err(Failure::errno("connect to Ceph", errno)))
+            };
+            with_either_key(&Connection::default(), read).is_ok()
+        };
+        assert!(answers(libc::EACCES, None));
+        assert!(!answers(libc::EACCES, Some(libc::EACCES)));
+        assert!(!answers(libc::ETIMEDOUT, None));
+    }
 
     #[test]
     fn the_images_are_those_of_the_config_and_of_the_command_line() {

@@ -71,7 +71,7 @@ pub fn shared_advice(group: &[&Finding]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rbd::findings::Code;
+    use crate::rbd::findings::{Code, RemedyKind, Severity};
 
     fn advised(disk: &str, text: &str) -> Finding {
         let mut finding = Finding::new(Code::InUseElsewhere, format!("seen on {disk}"));
@@ -82,6 +82,33 @@ mod tests {
 
     fn advice_for(findings: &[Finding]) -> Vec<String> {
         same_problems(findings).iter().map(|group| shared_advice(group)).collect()
+    }
+
+    #[test]
+    fn findings_that_differ_in_their_meaning_or_their_outcome_are_two_problems() {
+        let (one, other) = (advised("scsi0", "wait"), advised("scsi1", "wait"));
+        assert!(is_same_problem(&one, &other));
+        let edits: [fn(&mut Finding); 6] = [
+            |it| it.code = Code::LockDying,
+            |it| it.severity = Severity::Note,
+            |it| it.ignored = true,
+            |it| it.summary = "another".into(),
+            |it| it.remedy.kind = RemedyKind::Automatic,
+            |it| it.remedy.unrepaired = Some("no quorum".into()),
+        ];
+        for edit in edits {
+            let mut other = other.clone();
+            edit(&mut other);
+            assert!(!is_same_problem(&one, &other), "{other:#?}");
+        }
+    }
+
+    #[test]
+    fn a_finding_without_a_disk_is_only_the_same_problem_as_one_with_the_same_words() {
+        let one = Finding { disk: None, ..advised("scsi0", "wait") };
+        assert!(is_same_problem(&one, &advised("scsi0", "wait")));
+        assert!(!is_same_problem(&one, &advised("scsi1", "wait")));
+        assert!(!is_same_problem(&one, &advised("scsi0", "hurry")));
     }
 
     #[test]

@@ -265,6 +265,13 @@ mod tests {
     }
 
     #[test]
+    fn the_watch_may_be_as_old_as_the_timeout() {
+        let mut survey = after_failure();
+        start(&mut survey)["now"]["secs"] = json!(131);
+        assert!(!is_in_use(&survey));
+    }
+
+    #[test]
     fn an_earlier_watch_is_only_a_failed_starts_if_it_was_then_and_for_no_longer() {
         let mut survey = after_failure();
         fail(&mut survey, 111, SECOND);

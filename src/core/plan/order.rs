@@ -172,6 +172,10 @@ mod tests {
             plan(&findings, &Policy::default()).into_iter().map(|action| action.change).collect()
         };
         assert_eq!(changes(&[&disable, &rebuild]), changes(&[&disable]));
+        let other_off = Change::DisableFeatures { features: Features::JOURNALING };
+        let other_on = Change::EnableFeatures { features: Features::EXCLUSIVE_LOCK };
+        assert!(changes(&[&other_off, &rebuild]).contains(&rebuild));
+        assert!(!changes(&[&disable, &other_on, &rebuild]).contains(&rebuild));
         assert_eq!(changes(&[&disable, &rebuild, &enable]), [disable.clone(), enable, rebuild]);
     }
 

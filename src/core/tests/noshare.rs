@@ -23,7 +23,7 @@ fn levels(survey: &mut Survey) -> &mut MapOptionLevels {
 }
 
 /// The cloud-init image would share a dead kernel client, which a running neighbour still uses.
-fn beside_dead_client() -> Survey {
+pub fn beside_dead_client() -> Survey {
     let mut survey = sample_survey();
     let disk = &mut survey.disks[KRBD];
     (disk.disk.role, disk.disk.before_hook) = (Role::Cloudinit, true);

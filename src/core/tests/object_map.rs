@@ -5,17 +5,18 @@ mod rollback;
 
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::object_map::may_read_zeros;
 use crate::facts::survey::Survey;
 use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_clients};
 use crate::plan::image_meta::settled_by;
 use crate::plan::order::{plan, until_next_survey};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
-use crate::rbd::findings::{Code, RemedyKind, Severity};
+use crate::rbd::findings::{Code, RemedyKind, Severity, Variant};
 use crate::samples::sample_survey;
-use crate::settings::Settings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
+use crate::settings::{Mode, Settings};
 use rollback::{flags, short, with_maps};
 use serde_json::{Value, json};
 
@@ -223,4 +224,61 @@ fn a_start_records_the_guests_own_clients_and_forgets_nothing() {
     record(&mut value, &PLAIN);
     let kept = features(&value);
     assert_eq!(kept, [("scsi1".to_owned(), Some(Features::LAYERING))], "the map lacks its writes");
+}
+
+#[test]
+fn only_a_trusted_map_that_may_be_wrong_lets_a_client_read_zeros() {
+    let reads_zeros = |states: &str, has_written_past_it: bool, settings: &str| {
+        let mut value = with_maps(states);
+        if has_written_past_it {
+            record(&mut value, &PLAIN);
+        }
+        diagnose(&survey(&value), &super::values::policy(settings)).iter().any(may_read_zeros)
+    };
+    assert!(reads_zeros("..", true, ""));
+    assert!(reads_zeros("..", true, "ignore: [object-map-incomplete]"));
+    assert!(reads_zeros("x.", false, ""), "a rollback may have left an invalid map unflagged");
+    assert!(!reads_zeros(".x", true, ""), "only a snapshot's map has gaps");
+    assert!(!reads_zeros("xx", false, ""));
+}
+
+#[test]
+fn a_repair_of_the_map_is_only_advised_or_promised_if_the_settings_allow_it() {
+    let remedy = |value: &Value, mode, trigger| {
+        let findings = diagnose(&survey(value), &policy(trigger).with_disk_modes(|_| mode));
+        findings.into_iter().find(|it| it.code == Code::ObjectMapIncomplete).unwrap().remedy
+    };
+    let mut value = healthy();
+    record(&mut value, &PLAIN);
+    let advises_repair = |mode, trigger| {
+        let commands = remedy(&value, mode, trigger).commands;
+        commands.iter().any(|line| line.to_string() == "rbd-preflight repair 516")
+    };
+    assert!(advises_repair(Mode::Repair, Trigger::LookOnly(String::new())));
+    assert!(!advises_repair(Mode::Repair, Trigger::BeforeStart), "the hook makes it");
+    assert!(!advises_repair(Mode::Check, Trigger::ByHand));
+
+    value["node"]["running"] = json!({ "known": true });
+    for (mode, variant) in [
+        (Mode::Repair, Variant::IncompleteMapInUse { vmid: "516".into() }),
+        (Mode::Check, Variant::IncompleteMapNotRepaired { vmid: "516".into() }),
+    ] {
+        assert_eq!(
+            remedy(&value, mode, Trigger::ByHand).text,
+            Finding::of(variant, "").remedy.text
+        );
+    }
+}
+
+#[test]
+fn the_record_goes_with_the_object_map_and_with_no_other_feature() {
+    let mut value = healthy();
+    record(&mut value, &PLAIN);
+    let survey = survey(&value);
+    let settles = |features| {
+        let target = changes(&survey, Trigger::ByHand).remove(0).target;
+        let made = [Action { target, change: Change::DisableFeatures { features } }];
+        settled_by(&survey, &policy(Trigger::ByHand), &made).is_some()
+    };
+    assert_eq!([Features::MAPS, Features::FAST_DIFF].map(settles), [true, false]);
 }

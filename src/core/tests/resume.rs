@@ -255,3 +255,65 @@ fn the_lock_of_a_running_guests_fenced_qemu_is_not_called_stale() {
         ],
     );
 }
+
+/// The same, and the kernel client is on the blocklist.
+fn paused_by_dead_device() -> Survey {
+    let mut survey = paused();
+    fence(&mut survey, KERNEL);
+    survey
+}
+
+#[test]
+fn a_guest_that_has_seen_the_errors_of_a_dead_disk_needs_a_restart() {
+    holds_unless(
+        with(paused_by_dead_device, |it| qemu(it).drives[KRBD].has_shown_errors = true),
+        needs_restart,
+        &[
+            ("they were another disk's", |it| {
+                (drive(it).has_shown_errors, qemu(it).drives[KRBD].has_shown_errors) =
+                    (true, false);
+            }),
+            ("it is a CD-ROM", |it| it.disks[KRBD].disk.role = Role::Cdrom),
+        ],
+    );
+}
+
+#[test]
+fn efi_variables_a_tpm_state_and_a_read_only_disk_cannot_be_given_another_device() {
+    let is_fixed = |it: &Survey| matches!(obstacle(it), Some(RescueObstacle::DeviceFixed(_)));
+    assert!(!is_fixed(&paused_by_dead_device()));
+    assert_each(
+        paused_by_dead_device,
+        is_fixed,
+        true,
+        &[
+            ("EFI variables", |it| it.disks[KRBD].disk.role = Role::Efi),
+            ("a TPM state", |it| it.disks[KRBD].disk.role = Role::Tpm),
+            ("a read-only disk", |it| it.disks[KRBD].disk.read_only = true),
+        ],
+    );
+}
+
+#[test]
+fn only_efi_variables_that_qemu_opens_itself_hide_their_errors() {
+    holds_unless(
+        with(paused, |it| it.disks[LIBRBD].disk.role = Role::Efi),
+        |it| paused::is_efi_by_librbd(&it.disks[LIBRBD]),
+        &[
+            ("an ordinary disk", |it| it.disks[LIBRBD].disk.role = Role::Disk),
+            ("the kernel maps it", |it| it.disks[LIBRBD].disk.access = RbdDriver::Krbd),
+        ],
+    );
+}
+
+#[test]
+fn only_the_lock_of_a_backup_shows_a_backup() {
+    holds_unless(
+        with(paused, |it| it.guest.lock = Some("backup".into())),
+        paused::is_being_backed_up,
+        &[
+            ("no lock", |it| it.guest.lock = None),
+            ("another lock", |it| it.guest.lock = Some("snapshot".into())),
+        ],
+    );
+}

@@ -2,6 +2,7 @@
 //! they work together.
 
 mod hook_and_service;
+mod node_reading;
 mod rounds;
 
 use crate::facts::boot::{DiskSharer, GuestFacts, Starter, TaskFacts, TaskKind, TaskStatus, Units};

@@ -290,3 +290,36 @@ fn nothing_is_flagged_under_a_device() {
     let found = warning(diagnose(&survey(&value), &policy(Trigger::BeforeStart)));
     assert!(found.remedy.unrepaired.unwrap().contains("has it mapped"));
 }
+
+#[test]
+fn a_snapshot_that_rbd_cannot_name_is_only_to_be_renamed_if_it_is_not_of_a_group() {
+    let why = |field: &str, text: &str| {
+        let mut value = with_maps("xx");
+        image(&mut value)["snapshots"]["known"][0][field] = json!(text);
+        let findings = diagnose(&survey(&value), &policy(Trigger::ByHand));
+        warning(findings).remedy.unrepaired.unwrap()
+    };
+    assert_eq!(
+        why("name", "a/b"),
+        "`rbd` cannot name snapshot a/b; remove or rename that snapshot first"
+    );
+    assert_eq!(
+        why("namespace", "group"),
+        "`rbd` cannot rebuild the map of group snapshot z, which has to come first"
+    );
+}
+
+#[test]
+fn a_finding_names_up_to_six_maps_and_then_counts_the_others() {
+    let named = |snapshots: u32| {
+        let mut value = with_maps("x");
+        let snapshots = (1..=snapshots).map(|id| {
+            json!({ "id": id, "name": id.to_string(), "namespace": "user", "flags": flags('x'),
+                "protected": false })
+        });
+        image(&mut value)["snapshots"] = json!({ "known": Vec::from_iter(snapshots) });
+        let detail = warning(diagnose(&survey(&value), &policy(Trigger::ByHand))).detail;
+        detail.split_once("snapshot 4, ").unwrap().1.to_owned()
+    };
+    assert_eq!([5, 6].map(named), ["snapshot 5, the image", "2 more snapshots, the image"]);
+}
