@@ -47,8 +47,12 @@ impl<'a> Vm<'a> {
         Self { node, vmid, image: image.to_owned(), qemu: None }
     }
 
+    /// The hook has fixed limits of a few seconds for recording a reader and for asking its QEMU,
+    /// and takes the reader for a writer if they run out. So it runs before all other work.
     fn hook(&self, phase: &str) -> Ran {
-        self.node.run(["hook", &self.vmid.to_string(), phase])
+        let mut nice = Command::new("nice");
+        nice.arg("--adjustment=-20");
+        Ran::of(wrapped(nice, &self.node.command(["hook", &self.vmid.to_string(), phase])))
     }
 
     /// Returns a command that runs one of the guest's scripts with the node's /run.
