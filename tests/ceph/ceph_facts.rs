@@ -48,7 +48,7 @@ fn break_lock(
 }
 
 fn read_all(lab: &Lab, specs: &[Spec]) -> (ClusterFacts, Vec<ImageReading>) {
-    let reading = read_cluster(&lab.connection("admin"), specs, LIMIT);
+    let reading = read_cluster(&lab.connection("admin"), specs, HANG);
     until_closed();
     reading.known().unwrap_or_else(|| panic!("{:?}", reading.failure())).clone()
 }
@@ -432,7 +432,7 @@ fn an_image_that_the_user_may_not_read_is_unknown() {
         ]
         .concat(),
     );
-    let reading = read_cluster(&lab.connection("narrow"), &[image, spec("none")], LIMIT);
+    let reading = read_cluster(&lab.connection("narrow"), &[image, spec("none")], HANG);
     for image in known(&reading).1 {
         let ImageReading::Unknown(failure) = image else { panic!("{image:?}") };
         assert_eq!(failure.errno, Some(1), "{failure}");
@@ -537,7 +537,7 @@ fn the_blocklist_health_and_options_are_the_clusters() {
     assert_eq!(known(&cluster.default_features), Features::LAYERING | Features::EXCLUSIVE_LOCK);
     assert_eq!(known(&cluster.blocklist_expire_seconds), 30);
     // The monitor only checks the pools periodically.
-    wait_until("one copy of each object is noticed", LIMIT, || {
+    wait_until("one copy of each object is noticed", HANG, || {
         let health = known(&read_all(&lab, &[]).0.health);
         health.status == "HEALTH_WARN"
             && health.checks.iter().any(|(code, _)| code == "POOL_NO_REDUNDANCY")
@@ -608,7 +608,7 @@ fn a_map_asks_for_what_was_said() {
         let specs = [&a, &b, &tenant];
         let images: Vec<(Spec, String)> =
             specs.map(|spec| (spec.clone(), facts(&lab, spec).id)).into();
-        let options = read_map_options(&lab.connection("admin"), &images, LIMIT);
+        let options = read_map_options(&lab.connection("admin"), &images, HANG);
         for ((spec, defaults), windows) in specs.iter().zip(&options).zip([false, true, true]) {
             let asked = if windows { &["--options", "rxbounce"][..] } else { &[] };
             let text = written_by_map(&lab, spec, asked);
@@ -645,7 +645,7 @@ fn monitors_alone_are_enough_to_connect() {
     connection.mon_host = Some(String::from_utf8(monitors.stdout).unwrap().trim().to_owned());
     connection.conf = None;
     let image = lab.image("external", &[]);
-    let reading = read_cluster(&connection, &[image], LIMIT);
+    let reading = read_cluster(&connection, &[image], HANG);
     assert!(matches!(known(&reading).1[..], [ImageReading::Found(_)]), "{reading:?}");
 }
 
