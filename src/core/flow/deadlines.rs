@@ -140,8 +140,8 @@ pub enum Patience {
 
 impl Patience {
     /// After a stop, Ceph is asked only once. If the next start may depend on its answer, a slow
-    /// node gets more than `connect_timeout`. The watchdog still ends the hook early unless a client
-    /// is dead ([`Deadlines::after_stop`]).
+    /// node gets more than `connect_timeout`. The watchdog still ends the hook early unless a
+    /// client is dead ([`Deadlines::after_stop`]).
     pub fn after_stop(guest: &Guest) -> Self {
         if guest.has_disk_mapped_without_hook() { Self::OneCheck } else { Self::Brief }
     }
