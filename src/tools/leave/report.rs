@@ -193,9 +193,9 @@ fn counted(Away { node, why }: &Away) -> (&'static str, String) {
         Gone::Offline => ("offline", "it is offline".to_owned()),
         Gone::Reserved(at) => {
             let at = at.map_or(String::new(), |at| format!(" at {}", shown(at)));
+            // A node that has just booted does not answer yet, and so keeps its reservation.
             let why = format!(
-                "its turn to go down was reserved{at}, and it has not rebooted \
-                since"
+                "its turn to go down was reserved{at}, and it is not known to have rebooted since"
             );
             ("promised", why)
         }
@@ -305,5 +305,11 @@ mod tests {
                 (osd.4 on pve2, osd.5 on pve2, osd.6 on pve2, …), and Ceph is still recovering"
         );
         assert!(json(&decision)["causes"][0].as_str().unwrap().ends_with("osd.7 on pve2)"));
+    }
+
+    #[test]
+    fn a_reservation_is_no_proof_that_the_node_has_not_rebooted() {
+        let (_, text) = counted(&Away { node: "pve2".to_owned(), why: Gone::Reserved(None) });
+        assert!(text.ends_with("it is not known to have rebooted since"), "{text}");
     }
 }
