@@ -654,6 +654,7 @@ fn the_installation_suggests_a_mode_only_if_none_is_set() {
         command.args(["-c", &script, "postinst", "configure"]).current_dir(directory.path());
         let said = String::from_utf8(command.output().unwrap().stdout).unwrap();
         assert!(said.contains("install it on every node"), "{said}");
+        assert!(said.contains("(repairs disks), as far as the mode allows"), "{said}");
         assert_eq!(said.contains("`mode: report`"), is_suggested, "{said}");
     }
 }
