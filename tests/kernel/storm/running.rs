@@ -9,6 +9,7 @@ use crate::common::guest::{Started, TOOLS, USUAL};
 use crate::common::kernel::{on_the_kernel, say};
 use crate::rescue::{Guest, forms};
 use serde_json::json;
+use std::collections::VecDeque;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -126,17 +127,23 @@ fn goes_on(guest: &Guest) -> Result<bool, String> {
             continue;
         }
         let check = node.preflight(&format!("check {vmid}"));
-        let commands = advice::commands(&check.stdout);
+        let mut commands = VecDeque::from(advice::commands(&check.stdout));
         if check.stdout.contains(&format!("qm stop {vmid}")) {
             return Ok(false);
         }
         said.push((wrong, check));
-        for command in commands {
+        while let Some(command) = commands.pop_front() {
             let ran = node.run(&command);
             say(&format!("         `{command}`, as `check` says: {}", ran.code));
             if ran.code == 4 {
                 say(&format!("         {}", ran.stderr.trim()));
                 return Ok(false);
+            }
+            // If `check` cannot see a disk's cache mode, as after a move, it advises a dry run.
+            // That prints a script if the guest can be saved.
+            if command.starts_with(&format!("rbd-preflight rescue {vmid} --dry-run")) {
+                let script = ran.stdout.lines().filter(|line| line.starts_with("bash -c "));
+                commands.extend(script.map(str::to_owned));
             }
             said.push((command, ran));
         }
