@@ -57,7 +57,7 @@ jobs:
       # Tests wait for processes to be gone, so the first process has to reap orphans.
       options: --privileged --init
     steps:
-      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
           # The earlier releases are built from their commits.
@@ -65,7 +65,7 @@ jobs:
       - run: $COMMAND
         env:
           COMMAND: ${{ matrix.command }}
-      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         if: always()
         with:
           name: times-${{ strategy.job-index }}
