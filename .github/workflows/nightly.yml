@@ -1,11 +1,10 @@
-# Runs everything that is too slow for each change: every night, and before a release. Each job is
-# one command that you can also run on a Debian machine.
+# Runs everything that is too slow for each change, every night. Each job is one command
+# that you can also run on a Debian machine.
 name: nightly
 
 on:
   schedule:
     - cron: "17 1 * * *"
-  workflow_call:
   workflow_dispatch:
 
 permissions:
@@ -16,7 +15,7 @@ concurrency:
   cancel-in-progress: false
 
 env:
-  # A release plays fixed seeds, so that it can be repeated.
+  # A run by hand plays fixed seeds, so that it can be repeated.
   RBD_PREFLIGHT_NEW_SEEDS: ${{ github.event_name == 'schedule' }}
   # In a container, the checkout belongs to another user.
   GIT_CONFIG_COUNT: 1
@@ -71,3 +70,18 @@ jobs:
           name: times-${{ strategy.job-index }}
           path: target/times
           if-no-files-found: ignore
+
+  # A test may need a newer Ceph or QEMU than one job has. Another job must have run it then.
+  all-tested:
+    needs: tests
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          pattern: times*
+          path: jobs
+      - run: tests/lab/never-tested jobs/*

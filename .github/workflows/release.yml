@@ -1,5 +1,6 @@
 # A tag such as `v0.3.0` makes a release: the package, its checksum, and its part of CHANGELOG.md.
-# Nothing is published unless all tests pass, the nightly ones too.
+# It needs the tests of each change, and those of the package. The longer jobs of the release gate
+# come before the tag (CONTRIBUTING.md).
 name: release
 
 on:
@@ -13,38 +14,36 @@ concurrency:
   group: release-${{ github.ref }}
   cancel-in-progress: false
 
+env:
+  # In a container, the checkout belongs to another user.
+  GIT_CONFIG_COUNT: 1
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
+
 jobs:
   tests:
     uses: ./.github/workflows/tests.yml
 
-  nightly:
-    uses: ./.github/workflows/nightly.yml
-
-  # A test may need a newer Ceph or QEMU than one job has. Another job must have run it then.
-  all-tested:
-    needs: [tests, nightly]
+  package-test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 10
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      # The lab starts its own Ceph and roots, and the first process has to reap orphans.
+      options: --privileged --init
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
-        with:
-          pattern: times*
-          path: jobs
-      - run: tests/lab/never-tested jobs/*
+          # The earlier releases are built from their commits.
+          fetch-depth: 0
+      - run: tests/run package
 
   package:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    # The same image as in the nightly job that tests the package.
+    # The same image as in the job that tests the package.
     container: rust:1.95-bookworm
-    env:
-      # In a container, the checkout belongs to another user.
-      GIT_CONFIG_COUNT: 1
-      GIT_CONFIG_KEY_0: safe.directory
-      GIT_CONFIG_VALUE_0: "*"
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -58,7 +57,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: [tests, nightly, all-tested, package]
+    needs: [tests, package-test, package]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

@@ -279,7 +279,7 @@ fn ci_and_the_nightly_jobs_together_run_every_test() {
     // Each of the five programs has twelve tests.
     assert_eq!(distinct, "60\n");
     let needed = &workflow("release")["jobs"]["publish"]["needs"];
-    assert_eq!(*needed, serde_json::json!(["tests", "nightly", "all-tested", "package"]));
+    assert_eq!(*needed, serde_json::json!(["tests", "package-test", "package"]));
 }
 
 #[test]
