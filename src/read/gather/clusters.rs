@@ -4,12 +4,13 @@ use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::ceph::pools::{ListedPool, ListedPools, PoolName};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{DiskFacts, StorageFacts};
 use crate::rbd::spec::Spec;
-use crate::read::ceph::cluster::{ClusterQuery, read_all};
+use crate::read::ceph::cluster::{ClusterQuery, ClusterReading, read_all};
 use crate::read::ceph::default_client::is_reached_by_default;
 use crate::read::ceph::mon_reachability;
 use crate::read::ceph::sharing::share;
@@ -23,6 +24,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type StoragesAndClusters = (BTreeMap<String, StorageFacts>, Vec<Reading<ClusterFacts>>);
 
+/// What is asked over one connection, which several storages may share.
+struct ClusterRequest {
+    connection: Connection,
+    /// The IDs of those storages.
+    storages: BTreeSet<String>,
+    images: Vec<Spec>,
+    /// The pools whose images are listed.
+    pools: Vec<PoolName>,
+}
+
+struct ClusterAnswer {
+    reading: ClusterReading,
+    /// The names of the images in each pool of the request.
+    listings: Vec<Reading<Vec<String>>>,
+    reachability: Option<MonReachability>,
+}
+
 /// Reads the images of all disks, querying the clusters in parallel over one connection each.
 pub(super) fn ask_ceph(
     root: &Root,
@@ -31,67 +49,115 @@ pub(super) fn ask_ceph(
     connection_of: &dyn Fn(&RbdStorage) -> Result<Connection, Failure>,
     disks: &mut [DiskFacts],
 ) -> (StoragesAndClusters, ListedPools) {
-    let &SurveyOptions { config, list, limit, on_image, .. } = options;
-    let ids: BTreeSet<&str> = disks.iter().map(|disk| disk.disk.storage.as_str()).collect();
-    let listed = config.rbd.iter().filter(|storage| list && storage.is_on(node));
-    let listed: BTreeSet<&str> = listed.map(|storage| storage.id.as_str()).collect();
-    let (mut storages, mut clusters) = StoragesAndClusters::default();
-    let mut reachable = Vec::new();
-    let mut connections = Vec::new();
+    let used: BTreeSet<&str> = disks.iter().map(|disk| disk.disk.storage.as_str()).collect();
+    let listed = storages_to_list(options, node);
     let check = keyring::installed_check(root);
-    let mut add = |section: &RbdStorage, connection, cluster| {
-        storages.insert(section.id.clone(), storage(section, connection, cluster, &check));
-    };
-    for section in ids.union(&listed).filter_map(|id| config.rbd(id)) {
+    let mut storages = BTreeMap::new();
+    let mut clusters = Vec::new();
+
+    // A storage whose connection is not known gets an unknown cluster of its own.
+    let mut sections = Vec::new();
+    let mut connections = Vec::new();
+    for id in used.union(&listed) {
+        let Some(section) = options.config.rbd(id) else { continue };
         match connection_of(section) {
             Ok(connection) => {
-                reachable.push(section);
+                sections.push(section);
                 connections.push(connection);
             }
             Err(failure) => {
-                add(section, Connection::unknown(section), clusters.len());
+                let facts = storage(section, Connection::unknown(section), clusters.len(), &check);
+                storages.insert(section.id.clone(), facts);
                 clusters.push(Reading::Unknown(failure));
             }
         }
     }
+
+    // The other clusters follow, one for each shared connection.
     let shared = share(&connections);
-    for ((section, connection), index) in reachable.into_iter().zip(connections).zip(&shared.of) {
-        add(section, connection, clusters.len() + index);
+    for (index, connection) in connections.into_iter().enumerate() {
+        let section = sections[index];
+        let cluster = clusters.len() + shared.of[index];
+        storages.insert(section.id.clone(), storage(section, connection, cluster, &check));
     }
-    let queries = (clusters.len()..).take(shared.connections.len()).map(|cluster| {
-        let here = |id: &str| storages.get(id).filter(|storage| storage.cluster == cluster);
-        let disks = disks.iter().filter(|disk| here(&disk.disk.storage).is_some());
-        let specs: BTreeSet<Spec> = disks.filter_map(DiskFacts::spec).collect();
-        let storages = listed.iter().filter_map(|id| here(id));
-        let pools: BTreeSet<PoolName> =
-            storages.map(|storage| owner_search::pool_of(&storage.section)).collect();
-        (Vec::from_iter(specs), Vec::from_iter(pools))
-    });
-    let queries: Vec<(Vec<Spec>, Vec<PoolName>)> = queries.collect();
-    let asked = shared.connections.iter().zip(&queries);
-    let readings = for_each(asked, usize::MAX, |(connection, (specs, pools))| {
-        let query = ClusterQuery { specs, pools };
-        let read = || read_all(connection, &query, limit, on_image);
-        mon_reachability::beside(connection, limit, read, |(read, _)| unanswered(read))
-    });
-    let mut names = ListedPools::new();
-    for (reading, (specs, pools)) in readings.into_iter().zip(&queries) {
-        let ((reading, listed), reachability) =
-            reading.unwrap_or_else(|failure| ((Reading::Unknown(failure), Vec::new()), None));
-        let (facts, images) = by_image(reading, specs);
-        let own = storages.iter_mut().filter(|(_, storage)| storage.cluster == clusters.len());
-        for (id, storage) in own {
-            storage.reachability.clone_from(&reachability);
-            for disk in disks.iter_mut().filter(|disk| disk.disk.storage == *id) {
+    let mut requests = Vec::new();
+    for (cluster, connection) in (clusters.len()..).zip(shared.connections) {
+        let sharing = storages.values().filter(|storage| storage.cluster == cluster);
+        requests.push(ClusterRequest::new(connection, sharing, &listed, disks));
+    }
+
+    let answers = for_each(&requests, usize::MAX, |request| request.send(options));
+
+    let mut listed_pools = ListedPools::new();
+    for (request, answer) in requests.into_iter().zip(answers) {
+        let answer = answer.unwrap_or_else(ClusterAnswer::failed);
+        let (cluster, images) = by_image(answer.reading, &request.images);
+        for (id, storage) in &mut storages {
+            if request.storages.contains(id) {
+                storage.reachability.clone_from(&answer.reachability);
+            }
+        }
+        for disk in disks.iter_mut() {
+            if request.storages.contains(&disk.disk.storage) {
                 disk.reading = disk.spec().and_then(|spec| images.get(&spec).cloned());
             }
         }
-        let fsid = facts.known().map(|facts| &facts.fsid);
-        let listed = pools.iter().cloned().zip(listed);
-        names.extend(listed.map(|(pool, names)| ListedPool { fsid: fsid.cloned(), pool, names }));
-        clusters.push(facts);
+        for (pool, names) in request.pools.into_iter().zip(answer.listings) {
+            let fsid = cluster.known().map(|facts| facts.fsid.clone());
+            listed_pools.push(ListedPool { fsid, pool, names });
+        }
+        clusters.push(cluster);
     }
-    ((storages, clusters), names)
+    ((storages, clusters), listed_pools)
+}
+
+/// Returns the IDs of the storages whose pools are to be listed.
+fn storages_to_list<'a>(options: &SurveyOptions<'a>, node: &str) -> BTreeSet<&'a str> {
+    if !options.list {
+        return BTreeSet::new();
+    }
+    let on_node = options.config.rbd.iter().filter(|storage| storage.is_on(node));
+    on_node.map(|storage| storage.id.as_str()).collect()
+}
+
+impl ClusterRequest {
+    /// Collects what the storages that are `sharing` a connection need, each image and pool once.
+    fn new<'a>(
+        connection: Connection,
+        sharing: impl Iterator<Item = &'a StorageFacts>,
+        listed: &BTreeSet<&str>,
+        disks: &[DiskFacts],
+    ) -> Self {
+        let mut storages = BTreeSet::new();
+        let mut pools = BTreeSet::new();
+        for StorageFacts { section, .. } in sharing {
+            storages.insert(section.id.clone());
+            if listed.contains(section.id.as_str()) {
+                pools.insert(owner_search::pool_of(section));
+            }
+        }
+        let own_disks = disks.iter().filter(|disk| storages.contains(&disk.disk.storage));
+        let images: BTreeSet<Spec> = own_disks.filter_map(DiskFacts::spec).collect();
+        Self { connection, storages, images: Vec::from_iter(images), pools: Vec::from_iter(pools) }
+    }
+
+    /// Reads the cluster, and probes its monitors if that fails.
+    fn send(&self, options: &SurveyOptions) -> ClusterAnswer {
+        let query = ClusterQuery { specs: &self.images, pools: &self.pools };
+        let ((reading, listings), reachability) = mon_reachability::beside(
+            &self.connection,
+            options.limit,
+            || read_all(&self.connection, &query, options.limit, options.on_image),
+            |(reading, _)| unanswered(reading),
+        );
+        ClusterAnswer { reading, listings, reachability }
+    }
+}
+
+impl ClusterAnswer {
+    fn failed(failure: Failure) -> Self {
+        Self { reading: Reading::Unknown(failure), listings: Vec::new(), reachability: None }
+    }
 }
 
 /// Returns only the storages and clusters that these disks use, with the clusters renumbered.
@@ -112,7 +178,7 @@ pub(super) fn storages_and_clusters_of(
 }
 
 /// Returns why the cluster could not be read, or the first image read that got no answer.
-fn unanswered(read: &Reading<(ClusterFacts, Vec<ImageReading>)>) -> Option<&Failure> {
+fn unanswered(read: &ClusterReading) -> Option<&Failure> {
     match read {
         Reading::Unknown(failure) => Some(failure),
         Reading::Known((_, images)) => images.iter().find_map(|image| match image {
@@ -149,7 +215,7 @@ fn storage(
 
 /// Splits a reading into the cluster's facts and a map of its images.
 fn by_image(
-    reading: Reading<(ClusterFacts, Vec<ImageReading>)>,
+    reading: ClusterReading,
     specs: &[Spec],
 ) -> (Reading<ClusterFacts>, BTreeMap<&Spec, ImageReading>) {
     match reading {
