@@ -141,6 +141,7 @@ impl GuestSession {
             changes: self.changes,
             is_start_by_ha: self.policy.trigger == Trigger::BeforeStart
                 && is_below_ha(&self.root, std::os::unix::process::parent_id()),
+            is_by_hand: self.policy.trigger == Trigger::ByHand,
             off: &off,
         };
         let tasks = match self.policy.trigger {

@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The time spent, before a change, on images that the owner has not locked. For a kernel client,
-/// reads that have begun by then still finish.
+/// The time spent, before a change, on images that the owner has not locked. For a kernel client
+/// and in a repair by hand, reads that have begun by then still finish.
 const UNLOCKED_SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
 /// The images that are searched for a lock's owner.
@@ -46,7 +46,7 @@ struct OwnerQuery<'a> {
 }
 
 /// Searches for lock owners whose liveness is otherwise unknown, for at most `limit`. `changes`
-/// says whether an image may be changed afterwards.
+/// says whether an image may be changed afterwards. No start waits for a run that `is_by_hand`.
 pub fn add_lock_owners(
     root: &Root,
     config: &StorageConfig,
@@ -54,10 +54,11 @@ pub fn add_lock_owners(
     surveys: &mut [Survey],
     limit: Duration,
     changes: bool,
+    is_by_hand: bool,
 ) {
     let others = if changes { UNLOCKED_SEARCH_LIMIT } else { Duration::ZERO };
     add_owner_looks(root, surveys, |surveys, fsid, scope, clients| {
-        let finishes_others = may_have_kernel_client(surveys, fsid, clients);
+        let finishes_others = is_by_hand || may_have_kernel_client(surveys, fsid, clients);
         let query = OwnerQuery { fsid, clients, limit, others, finishes_others };
         match scope {
             SearchScope::OwnImages => ClusterWatches::of_own_images(root, surveys, &query),

@@ -184,6 +184,7 @@ fn a_look_at_the_node_alone() {
         limit,
         search_limit: limit,
         changes: false,
+        is_by_hand: false,
         is_start_by_ha: false,
         off: &|_| false,
     };

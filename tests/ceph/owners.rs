@@ -3,8 +3,8 @@
 use crate::common::node::{DEFAULT, Node, PATIENT, new_vmid};
 use crate::common::{HANG, Lab, Writer, executable, succeed, wait_until};
 use crate::repair::{
-    KERNEL_COOKIE, LIBRBD_COOKIE, TWO_IMAGES, assert_owner_is_left_alone,
-    assert_owner_of_cookie_is_left_alone,
+    KERNEL_COOKIE, LIBRBD_COOKIE, TWO_IMAGES, assert_hook_finds_owner, assert_owner_is_left_alone,
+    assert_repair_spares_owner,
 };
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -109,8 +109,13 @@ fn pools_that_a_user_may_not_read_are_read_by_other_storages_or_passed_over() {
 }
 
 /// Has the hook wait for a lock's owner that has an image with these features open in `pool2`. Then
-/// `hide` makes that image's watchers unreadable.
-fn assert_owner_stays_alive(features: &str, cookie: &str, hide: impl Fn(&Node)) {
+/// `hide` makes that image's watchers unreadable. `prepare` runs just before the hook.
+fn assert_owner_stays_alive(
+    features: &str,
+    cookie: &str,
+    prepare: fn(&Node),
+    hide: impl Fn(&Node),
+) {
     let (node, vmid) = (Node::on(Lab::own(&["--watch-timeout", "5"])), new_vmid());
     let (spec, other) = (format!("rbd/vm-{vmid}-disk-0"), "pool2/other");
     node.image(&spec, DEFAULT);
@@ -128,6 +133,7 @@ fn assert_owner_stays_alive(features: &str, cookie: &str, hide: impl Fn(&Node)) 
     assert_eq!(written.unwrap().unwrap(), "written");
     let lock = node.lab.rbd_json(&["lock", "ls", &spec]);
 
+    prepare(&node);
     let mut hook = node.command(["hook", &vmid.to_string(), "pre-start"]);
     let mut hook = hook.stderr(Stdio::piped()).spawn().unwrap();
     let (mut said, mut is_hidden) = (String::new(), false);
@@ -148,37 +154,66 @@ fn assert_owner_stays_alive(features: &str, cookie: &str, hide: impl Fn(&Node)) 
 #[test]
 fn an_owner_stays_alive_while_the_pool_of_its_other_image_does_not_answer() {
     // The lab has one OSD.
-    assert_owner_stays_alive(DEFAULT, LIBRBD_COOKIE, |node| {
-        node.lab.ceph(&["osd", "pool", "set", "pool2", "size", "2"]);
-        node.lab.ceph(&["osd", "pool", "set", "pool2", "min_size", "2"]);
-    });
+    assert_owner_stays_alive(
+        DEFAULT,
+        LIBRBD_COOKIE,
+        |_| (),
+        |node| {
+            node.lab.ceph(&["osd", "pool", "set", "pool2", "size", "2"]);
+            node.lab.ceph(&["osd", "pool", "set", "pool2", "min_size", "2"]);
+        },
+    );
 }
 
 /// The search asks for the watchers of such images only as far as it gets, and reports no failure.
 #[test]
 fn an_owner_stays_alive_while_the_search_skips_an_image_that_it_has_open_without_a_lock() {
-    assert_owner_stays_alive("layering", KERNEL_COOKIE, |node| {
-        executable(&node.path("/bin/rados"), "#!/bin/sh\nexit 1\n");
-    });
+    for cookie in [LIBRBD_COOKIE, KERNEL_COOKIE] {
+        assert_owner_stays_alive("layering", cookie, replay_rados, |node| {
+            executable(&node.path("/bin/rados"), "#!/bin/sh\nexit 1\n");
+        });
+    }
+}
+
+/// Replaces `rados` with its present answer about the other image. For a librbd owner, the hook
+/// gives that read one second, and on a busy machine the real program needs longer.
+fn replay_rados(node: &Node) {
+    let info = node.lab.rbd_json(&["info", "pool2/other"]);
+    let header = format!("rbd_header.{}", info["id"].as_str().unwrap());
+    let watchers = node.lab.rados(&["-p", "pool2", "listwatchers", &header]);
+    let script = format!(
+        "#!/bin/sh\ncase $* in *listwatchers*{header}) printf '{watchers}'; exit ;; esac\n\
+            exec /usr/bin/rados \"$@\"\n"
+    );
+    executable(&node.path("/bin/rados"), &script);
 }
 
 /// After a power cut, many hooks run at once on a busy node. If the search gave up early, the start
-/// would go on, and its QEMU would fence the owner. Only for a kernel client does the search wait
-/// for images that the owner has not locked.
+/// would go on, and its QEMU would fence the owner. For images that the owner has not locked, the
+/// hook waits only if the owner is a kernel client. A `repair` by hand always waits.
 #[test]
 fn an_owner_is_found_alive_on_a_node_where_rados_is_slow() {
-    for (features, cookie) in [(DEFAULT, LIBRBD_COOKIE), ("layering", KERNEL_COOKIE)] {
+    for (features, cookie, does_hook_wait) in [
+        ("layering", LIBRBD_COOKIE, false),
+        ("layering", KERNEL_COOKIE, true),
+        (DEFAULT, LIBRBD_COOKIE, true),
+    ] {
         let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
         let (spec, other) = (format!("rbd/vm-{vmid}-disk-0"), "pool2/other");
         node.image(&spec, DEFAULT);
         node.image(other, features);
         node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
         executable(&node.path("/bin/rados"), "#!/bin/sh\nsleep 6\nexec /usr/bin/rados \"$@\"\n");
-        assert_owner_of_cookie_is_left_alone(&node, vmid, &spec, other, cookie);
+        assert_repair_spares_owner(&node, vmid, &spec, other, cookie, || {
+            if does_hook_wait {
+                assert_hook_finds_owner(&node, vmid, other);
+            }
+        });
     }
 }
 
-/// The stand-in for `rados` never answers, so a search that waits for it uses up the deadline.
+/// The stand-in for `rados` never answers, so a search that waits for it uses up the deadline. All
+/// guests wait for the repair at boot, which searches as the hook does.
 #[test]
 fn the_search_for_a_librbd_owner_does_not_wait_for_images_that_it_has_not_locked() {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
@@ -188,7 +223,8 @@ fn the_search_for_a_librbd_owner_does_not_wait_for_images_that_it_has_not_locked
     succeed(Command::new("/usr/bin/python3").args([dead_owner, &node.lab.conf(), "qemu", image]));
     node.write("/etc/rbd-preflight/config.yaml", PATIENT);
     executable(&node.path("/bin/rados"), "#!/bin/sh\nexec sleep 3600\n");
-    let ran = node.run(["repair", &vmid.to_string(), "--yes", "--deadline", "120"]);
+    node.append(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), "onboot: 1\n");
+    let ran = node.run(["repair", "--all", "--onboot", "--yes", "--deadline", "120"]);
     // A search that had failed would have left the lock alone.
     assert_eq!(node.lab.rbd_json(&["lock", "ls", &spec]), json!([]), "{ran:?}");
 }

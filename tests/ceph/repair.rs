@@ -172,16 +172,29 @@ pub const KERNEL_COOKIE: &str = "auto 18446462598732840961";
 /// Asserts that the hook and `repair` leave the lock on `spec` alone while its owner writes to
 /// `other`. Having `other` open is what shows that the owner is alive.
 pub fn assert_owner_is_left_alone(node: &Node, vmid: u32, spec: &str, other: &str) {
-    assert_owner_of_cookie_is_left_alone(node, vmid, spec, other, LIBRBD_COOKIE);
+    assert_repair_spares_owner(node, vmid, spec, other, LIBRBD_COOKIE, || {
+        assert_hook_finds_owner(node, vmid, other);
+    });
 }
 
-/// The same for an owner whose lock has this cookie.
-pub fn assert_owner_of_cookie_is_left_alone(
+/// Asserts that the hook refuses the start, because the lock's owner has `other` open.
+pub fn assert_hook_finds_owner(node: &Node, vmid: u32, other: &str) {
+    let hook = node.run(["hook", &vmid.to_string(), "pre-start"]);
+    assert!(hook.code == 4 && hook.stderr.contains("lock-owner-alive"), "{hook:?}");
+    assert!(
+        hook.stderr.contains("it has ") && hook.stderr.contains(&format!("{other} open")),
+        "{hook:?}"
+    );
+}
+
+/// Asserts that neither `before_repair` nor `repair` harms such an owner with this cookie.
+pub fn assert_repair_spares_owner(
     node: &Node,
     vmid: u32,
     spec: &str,
     other: &str,
     cookie: &str,
+    before_repair: impl FnOnce(),
 ) {
     node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 3\n");
     let info = node.lab.rbd_json(&["info", spec]);
@@ -198,12 +211,7 @@ pub fn assert_owner_of_cookie_is_left_alone(
     let lock = node.lab.rbd_json(&["lock", "ls", spec]);
     assert_eq!(lock[0]["id"], cookie, "{lock}");
 
-    let hook = node.run(["hook", &vmid.to_string(), "pre-start"]);
-    assert!(hook.code == 4 && hook.stderr.contains("lock-owner-alive"), "{hook:?}");
-    assert!(
-        hook.stderr.contains("it has ") && hook.stderr.contains(&format!("{other} open")),
-        "{hook:?}"
-    );
+    before_repair();
     let ran = repair(node, vmid);
     assert_eq!(ran.code, 4, "{ran:?}");
     assert_eq!(node.lab.rbd_json(&["lock", "ls", spec]), lock);

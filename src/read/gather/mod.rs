@@ -67,6 +67,8 @@ pub struct GuestSurveyOptions<'a> {
     pub changes: bool,
     /// Whether the survey is for a start that HA's local resource manager makes.
     pub is_start_by_ha: bool,
+    /// Whether the survey is for a command by hand that starts no guest, such as `repair`.
+    pub is_by_hand: bool,
     /// Whether to leave out the disks on a storage.
     pub off: &'a (dyn Fn(&str) -> bool + Sync),
 }
@@ -117,6 +119,7 @@ fn gather(
         Some(guest) => (guest.only, guest.search_limit, guest.is_start_by_ha),
         None => (None, limit, false),
     };
+    let is_by_hand = guest_options.is_some_and(|guest| guest.is_by_hand);
     let (mut surveys, pools, fsids) = images::read_images(root, guests, only, options)?;
     for survey in &mut surveys {
         survey.node.client_evidence.is_start_by_ha = is_start_by_ha;
@@ -131,7 +134,15 @@ fn gather(
         renamed_images::add_renamed_images(root, &mut surveys, limit);
         other_pools::add_images_elsewhere(root, config, &fsids, off, &mut surveys, limit);
     }
-    owner_search::add_lock_owners(root, config, &fsids, &mut surveys, search_limit, changes);
+    owner_search::add_lock_owners(
+        root,
+        config,
+        &fsids,
+        &mut surveys,
+        search_limit,
+        changes,
+        is_by_hand,
+    );
     disabled_features::add_disabled_features(root, &mut surveys);
     rights::add_rights(root, &mut surveys, limit);
     // This also needs the holders of the mappings.
