@@ -1,17 +1,24 @@
 //! Configures a librados client for a storage and connects it to the cluster.
 
 use crate::base::command::Command;
-use crate::base::reading::{Failure, OrFailure, Origin};
+use crate::base::reading::{Errno, Failure, OrFailure, Origin};
+use crate::facts::ceph::cluster::REFUSED;
 use crate::facts::ceph::conf::{DEFAULT_CONF, first_odd_character};
+use crate::facts::ceph::mon_probe::{MonProbe, remaining_majority};
 use crate::facts::pve::connection::Connection;
+use crate::read::ceph::deadline::spawn_worker;
 use crate::read::ceph::fatal_options::refuse_fatal_options;
 use crate::read::ceph::ffi::Cluster;
+use crate::read::ceph::mon_list::{endpoints, resolve_monitors};
+use crate::read::ceph::mon_probe::{PROBE_TIMEOUT, probe_monitor};
 use crate::sys::limited_read::read_config;
+use crate::sys::parallel::for_each;
 use crate::sys::process::{self, Status};
 use libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 /// The client's authentication method: `cephx` or `none`. Ceph 16 to 20 all accept this option,
@@ -49,6 +56,12 @@ const TIMEOUTS: [&str; 3] =
 /// bounded by `deadline`. Errno 2: no keyring; 13 or 1: wrong key; 110: no answer. A failure before
 /// any monitor is contacted has an [`Origin`] other than `Outside`.
 pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluster>, Failure> {
+    let cluster = create_client(connection, deadline)?;
+    log_in(cluster, connection, deadline).map(Arc::new)
+}
+
+/// Returns a client that is ready to connect, unless one of its files would crash this process.
+fn create_client(connection: &Connection, deadline: Duration) -> Result<Cluster, Failure> {
     refuse_fatal_conf(connection.conf.as_deref())?;
     if let Some(keyring) = &connection.keyring {
         refuse_fatal_text(keyring, Origin::Keyring)?;
@@ -66,8 +79,58 @@ pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluste
             refuse_fatal_text(keyring, Origin::Keyring)?;
         }
     }
-    cluster.connect().or_failure(format_args!("connect to {}", describe_connection(connection)))?;
-    Ok(Arc::new(cluster))
+    Ok(cluster)
+}
+
+/// How long a login may take before the monitors are probed. A healthy one takes milliseconds.
+const SLOW_LOGIN: Duration = Duration::from_secs(1);
+
+/// Connects a configured client.
+///
+/// librados asks several monitors at once, and reports a rejection only when all of them have
+/// answered (`MonClient::handle_auth_bad_method`). While one is down, a wrong key therefore ends in
+/// a timeout. So if the login is slow, the remaining monitors are asked meanwhile. Only their
+/// rejection counts, and the login never waits for them. A client that is left behind ends with its
+/// own timeout.
+fn log_in(
+    cluster: Cluster,
+    connection: &Connection,
+    deadline: Duration,
+) -> Result<Cluster, Failure> {
+    let what = format!("connect to {}", describe_connection(connection));
+    let mon_host = cluster.option("mon_host").unwrap_or_default();
+    let (sender, answers) = channel();
+    let of_login = sender.clone();
+    spawn_worker(move || drop(of_login.send(cluster.connect().map(|()| cluster))))?;
+    if let Ok(answer) = answers.recv_timeout(SLOW_LOGIN) {
+        return answer.or_failure(what);
+    }
+    let connection = connection.clone();
+    // Without this thread, the login still gives its own answer.
+    let _ = spawn_worker(move || {
+        if let Some(errno) = rejection_by_remaining(&connection, &mon_host, deadline) {
+            let _ = sender.send(Err(errno));
+        }
+    });
+    match answers.recv() {
+        Ok(answer) => answer.or_failure(what),
+        Err(_) => Err(Failure::new(what, "the login ended without an answer").on(Origin::Own)),
+    }
+}
+
+/// Returns the errno with which the other monitors reject the user, if a minority is down.
+fn rejection_by_remaining(
+    connection: &Connection,
+    mon_host: &str,
+    deadline: Duration,
+) -> Option<Errno> {
+    let probe = |(address, protocol)| probe_monitor(address, protocol, PROBE_TIMEOUT);
+    let probes = for_each(endpoints(&resolve_monitors(mon_host)), usize::MAX, probe);
+    let probes: Result<Vec<MonProbe>, Failure> = probes.into_iter().collect();
+    let remaining = remaining_majority(&probes.ok()?)?;
+    let cluster = create_client(connection, deadline).ok()?;
+    cluster.set("mon_host", &remaining).ok()?;
+    cluster.connect().err().filter(|errno| REFUSED.contains(errno))
 }
 
 /// The timeout for `ceph-conf`.

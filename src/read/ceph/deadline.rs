@@ -1,6 +1,6 @@
 //! Runs Ceph calls on a worker thread with a deadline, so that a hung call cannot block the caller.
 
-use crate::base::reading::Failure;
+use crate::base::reading::{Failure, Origin};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,14 +65,11 @@ pub fn run_until<News: Send + 'static, Rest>(
     let (sender, receiver) = mpsc::channel();
     let wanted = StillWanted::default();
     let worker = wanted.clone();
-    thread::Builder::new()
-        .name("ceph".to_owned())
-        .spawn(move || {
-            let rest = work(&sender, &worker);
-            drop(sender);
-            drop(rest);
-        })
-        .map_err(|error| Failure::io("start a thread", &error))?;
+    spawn_worker(move || {
+        let rest = work(&sender, &worker);
+        drop(sender);
+        drop(rest);
+    })?;
     loop {
         match receiver
             .recv_timeout(until.saturating_duration_since(Instant::now()))
@@ -85,6 +82,14 @@ pub fn run_until<News: Send + 'static, Rest>(
                 return Ok(false);
             }
         }
+    }
+}
+
+/// Starts a thread for calls into Ceph, which is never joined.
+pub fn spawn_worker(work: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
+    match thread::Builder::new().name("ceph".to_owned()).spawn(work) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(Failure::io("start a thread", &error).on(Origin::Own)),
     }
 }
 

@@ -9,7 +9,7 @@ use crate::read::ceph::crush_tree::{CrushTree, NO_OSD};
 use crate::read::ceph::deadline;
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::{Cluster, Pool};
-use crate::read::ceph::mon_reachability::PROBE_TIMEOUT;
+use crate::read::ceph::mon_probe::PROBE_TIMEOUT;
 use crate::read::ceph::monitors::{self, ask, from_slice, request};
 use crate::read::ceph::objects::header;
 use crate::read::ceph::osds::{MapOsd, OsdHosts, probe_osd};

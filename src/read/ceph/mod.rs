@@ -25,6 +25,7 @@ pub mod liveness;
 pub mod manager;
 pub mod map_options;
 pub mod mirror;
+mod mon_list;
 pub mod mon_probe;
 pub mod mon_reachability;
 pub mod monitors;

@@ -10,6 +10,8 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+/// The timeout for each step: name resolution, connecting, and the first bytes of the banner.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// The number of banner bytes that identify the protocol.
 const BANNER: usize = 8;
 /// Our msgr2 banner. It advertises no features, so the daemon replies in the oldest frame format.

@@ -1,10 +1,7 @@
 //! Checks step by step whether this node can reach a storage's monitors: ceph.conf, `mon_host`,
 //! name resolution, and what answers at each address.
 //!
-//! Runs only if a connection failed or is slow. The monitor list is parsed as Ceph does it
-//! (`MonMap::build_initial`, `resolve_addrs` in `src/include/addr_parsing.c`; verified on 16.2.15):
-//! a list of only addresses is used as is. Otherwise every entry goes to the resolver, and one that
-//! does not resolve invalidates the whole list.
+//! Runs only if a connection failed or is slow.
 
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
@@ -14,30 +11,24 @@ use crate::facts::ceph::conf::{
 };
 use crate::facts::ceph::mon_probe::{MonProbe, Protocol};
 use crate::facts::ceph::mon_reachability::{
-    ConfFile, Host, MAX_MONITORS, MonReachability, MonitorNames, PORT_V1, PORT_V2, ResolvedHost,
-    addresses, is_closed_beside_msgr1, unbracketed,
+    ConfFile, Host, MonReachability, MonitorNames, PORT_V1, PORT_V2, ResolvedHost,
+    is_closed_beside_msgr1,
 };
 use crate::facts::pve::connection::Connection;
 use crate::rbd::address::in_range;
-use crate::read::ceph::mon_probe::probe_monitor;
+use crate::read::ceph::mon_list::{endpoints, resolve_monitors};
+use crate::read::ceph::mon_probe::{PROBE_TIMEOUT, probe_monitor};
 use crate::read::ceph::path_mtu::find_dropped_packet_size;
 use crate::read::ceph::session::open_own;
 use crate::read::node_addresses::own_addresses;
 use crate::sys::limited_read::read_config;
 use crate::sys::parallel;
 use crate::sys::root::Root;
-use dns_lookup::{LookupErrorKind, lookup_host};
 use std::collections::BTreeSet;
-use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
 
-/// The longest name that a resolver takes (RFC 1035).
-const MAX_NAME_BYTES: usize = 255;
-/// The timeout for each step: name resolution, connecting, and the first bytes of the banner.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// The time for all three steps, plus the rest of the handshake.
 const PROBE_BUDGET: Duration = PROBE_TIMEOUT.saturating_mul(4);
 
@@ -102,7 +93,7 @@ fn find_path(connection: &Connection, should_probe: bool) -> MonReachability {
         }
         Err(error) => Reading::Unknown(Failure::path("read", path, &error)),
     };
-    let hosts = named.as_ref().map(|named| resolve(monitors(&named.text))).unwrap_or_default();
+    let hosts = named.as_ref().map(|named| resolve_monitors(&named.text)).unwrap_or_default();
     let (probes, lost) = if should_probe { probe_hosts(&hosts) } else { (Vec::new(), None) };
     let network_without_us = should_probe.then(|| network_without_us(&words, &hosts)).flatten();
     MonReachability { conf, named, hosts, probes, lost, network_without_us, without_key: None }
@@ -168,90 +159,9 @@ fn named(connection: &Connection, path: &str, text: &str) -> Option<MonitorNames
     (!setting.value.trim().is_empty()).then(|| MonitorNames { by, text: setting.value.clone() })
 }
 
-/// Parses a monitor list without resolving names.
-fn monitors(text: &str) -> Vec<Host> {
-    let names =
-        || text.split([',', ';', ' ', '\t']).filter(|token| !token.is_empty()).map(name_entry);
-    let mut all = addresses(text).unwrap_or_else(|| names().collect());
-    all.truncate(MAX_MONITORS);
-    all
-}
-
-/// Parses an entry as `resolve_addrs` does: a name or address, with an optional port after a single
-/// colon or the closing bracket.
-fn name_entry(token: &str) -> Host {
-    let (host, port) = match token.split_once("]:") {
-        Some((host, port)) => (host.strip_prefix('[').unwrap_or(host), Some(port)),
-        None => match token.split_once(':').filter(|(_, port)| !port.contains(':')) {
-            Some((host, port)) => (host, Some(port)),
-            None => (unbracketed(token), None),
-        },
-    };
-    let port = port.and_then(|port| port.parse().ok());
-    Host::new(host.chars().take(MAX_NAME_BYTES).collect(), port, Protocol::Any)
-}
-
-/// Asks the resolver for all names at once.
-fn resolve(mut hosts: Vec<Host>) -> Vec<Host> {
-    let ask =
-        |host: &Host| matches!(host.found, ResolvedHost::NotNow(_)).then(|| ask_for(&host.name));
-    let asked: Vec<_> = hosts.iter().map(ask).collect();
-    let until = Instant::now() + PROBE_TIMEOUT;
-    for (host, answer) in hosts.iter_mut().zip(asked) {
-        let left = until.saturating_duration_since(Instant::now());
-        if let Some(Ok(found)) = answer.map(|answer| answer.recv_timeout(left)) {
-            host.found = found;
-        }
-    }
-    hosts
-}
-
-/// Resolves a name on a thread that is abandoned if the resolver hangs. If the thread cannot be
-/// spawned, nothing is sent and the name stays unresolved.
-fn ask_for(name: &str) -> Receiver<ResolvedHost> {
-    let (sender, receiver) = channel();
-    let name = name.to_owned();
-    let _ = thread::Builder::new()
-        .name("resolver".to_owned())
-        .spawn(move || sender.send(lookup(&name)));
-    receiver
-}
-
-/// Resolves a name as Ceph's libraries do (`getaddrinfo(3)`). The standard library cannot tell an
-/// unknown name from a resolver that does not answer.
-fn lookup(name: &str) -> ResolvedHost {
-    match lookup_host(name) {
-        Ok(found) => {
-            let mut seen = HashSet::new();
-            ResolvedHost::At(found.filter(|address| seen.insert(*address)).collect())
-        }
-        Err(error) => {
-            let kind = error.kind();
-            let text = std::io::Error::from(error).to_string();
-            let words =
-                text.trim_start_matches("failed to lookup address information: ").to_owned();
-            match kind {
-                LookupErrorKind::NoName | LookupErrorKind::NoData => ResolvedHost::Unknown(words),
-                _ => ResolvedHost::NotNow(words),
-            }
-        }
-    }
-}
-
 /// Probes all addresses in parallel, while testing whether MTU-sized packets reach the first.
 fn probe_hosts(hosts: &[Host]) -> (Vec<MonProbe>, Option<u32>) {
-    let endpoints = hosts.iter().flat_map(|host| {
-        let at = match &host.found {
-            ResolvedHost::At(addresses) => addresses.as_slice(),
-            ResolvedHost::Unknown(_) | ResolvedHost::NotNow(_) => &[],
-        };
-        at.iter().flat_map(|ip| {
-            host.ports().into_iter().map(|(port, protocol)| (SocketAddr::new(*ip, port), protocol))
-        })
-    });
-    let mut endpoints: Vec<(SocketAddr, Protocol)> = endpoints.collect();
-    endpoints.dedup();
-    endpoints.truncate(2 * MAX_MONITORS);
+    let mut endpoints = endpoints(hosts);
     // A client that has reached a monitor by msgr1 changes to msgr2 if the monitor offers that.
     let of_v1 = endpoints.iter().filter(|(address, _)| address.port() == PORT_V1);
     let unnamed = of_v1.map(|(address, _)| (SocketAddr::new(address.ip(), PORT_V2), Protocol::V2));
@@ -274,21 +184,6 @@ fn probe_hosts(hosts: &[Host]) -> (Vec<MonProbe>, Option<u32>) {
 mod tests {
     use super::*;
 
-    /// Neither name reaches a name server: the C library refuses an empty one by itself.
-    #[test]
-    fn a_name_is_resolved_or_refused_in_the_resolvers_words() {
-        assert_eq!(lookup("127.0.0.2"), ResolvedHost::At(vec![[127, 0, 0, 2].into()]));
-        assert_eq!(lookup(""), ResolvedHost::Unknown("Name or service not known".to_owned()));
-    }
-
-    fn shown(text: &str) -> Vec<String> {
-        let shown = |host: &Host| {
-            let port = host.port.map(|port| format!(" {port}")).unwrap_or_default();
-            format!("{}{port} {:?}", host.name, host.protocol)
-        };
-        monitors(text).iter().map(shown).collect()
-    }
-
     #[test]
     fn a_node_outside_the_monitors_network_is_told_apart_from_a_routed_one() {
         let addresses = |all: &[&str]| -> Vec<IpAddr> {
@@ -307,46 +202,6 @@ mod tests {
             let own = addresses(own).into_iter().collect();
             let found = is_without_us(networks, &addresses(monitors), &own);
             assert_eq!(found, expected, "{networks} {monitors:?} {own:?}");
-        }
-    }
-
-    #[test]
-    fn a_list_of_addresses_is_taken_as_ceph_takes_it() {
-        for (text, expected) in [
-            ("10.0.0.1", "10.0.0.1 Any"),
-            ("10.0.0.1:3300, 10.0.0.2;10.0.0.3", "10.0.0.1 3300 Any, 10.0.0.2 Any, 10.0.0.3 Any"),
-            ("[v2:10.0.0.1:3300/0,v1:10.0.0.1:6789/0]", "10.0.0.1 3300 V2, 10.0.0.1 6789 V1"),
-            ("[v2:10.0.0.1] v1:10.0.0.2", "10.0.0.1 V2, 10.0.0.2 V1"),
-            ("[fd00::1]:6789,[fd00::2],fd00::3", "fd00::1 6789 Any, fd00::2 Any, fd00::3 Any"),
-            ("[v2:[fd00::1]:3300,v1:[fd00::1]:6789]", "fd00::1 3300 V2, fd00::1 6789 V1"),
-            ("", ""),
-        ] {
-            assert_eq!(shown(text).join(", "), expected, "{text}");
-        }
-    }
-
-    /// `rbd` 16.2.15 says of the last: `server name not found: [v2 …`.
-    #[test]
-    fn one_name_in_a_list_makes_each_entry_a_name() {
-        assert_eq!(shown("mon-a, 10.0.0.1:6789"), ["mon-a Any", "10.0.0.1 6789 Any"]);
-        assert_eq!(shown("mon-a.example:3300"), ["mon-a.example 3300 Any"]);
-        let expected = ["[v2:mon-a:3300 Any", "v1:mon-a:6789] Any"];
-        assert_eq!(shown("[v2:mon-a:3300,v1:mon-a:6789]"), expected);
-        assert_eq!(shown(&"a".repeat(1 << 20))[0].len(), MAX_NAME_BYTES + " Any".len());
-        assert_eq!(shown(&"a,".repeat(1000)).len(), MAX_MONITORS);
-    }
-
-    #[test]
-    fn a_port_says_which_protocol_is_asked() {
-        for (text, expected) in [
-            ("10.0.0.1", &[(3300, Protocol::V2), (6789, Protocol::V1)][..]),
-            ("10.0.0.1:3300", &[(3300, Protocol::V2)]),
-            ("10.0.0.1:6789", &[(6789, Protocol::V1)]),
-            ("10.0.0.1:7000", &[(7000, Protocol::Any)]),
-            ("[v1:10.0.0.1]", &[(6789, Protocol::V1)]),
-            ("[v2:10.0.0.1:6789]", &[(6789, Protocol::V2)]),
-        ] {
-            assert_eq!(monitors(text)[0].ports(), expected, "{text}");
         }
     }
 }

@@ -61,6 +61,23 @@ impl MonProbe {
     }
 }
 
+/// Returns the monitors that have greeted as a value for `mon_host`, if they are a majority and
+/// another address has not. A minority may belong to another cluster. Each monitor is counted by
+/// one protocol only, because it need not speak both.
+pub fn remaining_majority(probes: &[MonProbe]) -> Option<String> {
+    if probes.iter().all(MonProbe::is_right) {
+        return None;
+    }
+    let protocol = probes.iter().find(|probe| probe.is_right())?.asked;
+    let monitors: Vec<&MonProbe> = probes.iter().filter(|probe| probe.asked == protocol).collect();
+    let mut remaining = Vec::new();
+    for monitor in monitors.iter().filter(|monitor| monitor.is_right()) {
+        let prefix = if monitor.answer == ProbeAnswer::Ceph(Protocol::V1) { "v1" } else { "v2" };
+        remaining.push(format!("{prefix}:{}", monitor.address));
+    }
+    if 2 * remaining.len() > monitors.len() { Some(remaining.join(",")) } else { None }
+}
+
 pub fn failure(address: SocketAddr, error: &std::io::Error) -> Failure {
     let what = format!("connect to {address}");
     // The standard library's own time limit has no errno.
@@ -128,6 +145,29 @@ pub fn packet_header_size(host: IpAddr) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Each monitor is given by whether its ports for msgr2 and msgr1 greet.
+    fn remaining(monitors: &[[bool; 2]]) -> Option<String> {
+        let mut probes = Vec::new();
+        for (host, &[v2, v1]) in (1..).zip(monitors) {
+            for (port, asked, greets) in [(3300, Protocol::V2, v2), (6789, Protocol::V1, v1)] {
+                let address = SocketAddr::from(([127, 0, 0, host], port));
+                let answer = if greets { ProbeAnswer::Ceph(asked) } else { ProbeAnswer::Silence };
+                probes.push(MonProbe { address, asked, answer, goes_by: None, seen_as: None });
+            }
+        }
+        remaining_majority(&probes)
+    }
+
+    #[test]
+    fn only_a_majority_beside_a_missing_address_remains() {
+        let (up, down) = ([true; 2], [false; 2]);
+        assert_eq!(remaining(&[down, up, up]).unwrap(), "v2:127.0.0.2:3300,v2:127.0.0.3:3300");
+        assert_eq!(remaining(&[[false, true]]).unwrap(), "v1:127.0.0.1:6789");
+        for monitors in [&[up, up, up][..], &[up, down], &[up, down, down], &[down], &[]] {
+            assert_eq!(remaining(monitors), None, "{monitors:?}");
+        }
+    }
 
     #[test]
     fn a_daemon_says_at_once_what_it_speaks() {
