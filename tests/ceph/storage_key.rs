@@ -2,6 +2,8 @@
 //! Each VM is started twice by the stand-in for `qm`, with a real QEMU: as a twin without the hook,
 //! and with it. The hook must refuse only what fails anyway.
 
+mod monitor_down;
+
 use crate::advice::{lab_without_cephx, run_all};
 use crate::common::guest::rom;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid, program};
@@ -47,6 +49,11 @@ fn node_without_keyring() -> Node {
     let node = node_on(Lab::shared());
     std::fs::remove_file(node.path(KEYRING)).unwrap();
     node
+}
+
+fn install_pve_storage(node: &Node, version: &str) {
+    let status = format!("Package: libpve-storage-perl\nVersion: {version}\n");
+    node.write("/var/lib/dpkg/status", &status);
 }
 
 /// A VM, which is stopped when this is dropped.
@@ -217,8 +224,20 @@ fn a_name_in_which_qemu_finds_a_snapshot_or_a_namespace_is_not_missing() {
 }
 
 #[test]
+fn an_efi_disk_is_no_reason_to_refuse_unless_proxmox_ve_is_known_to_fail_for_it() {
+    let node = node_with_old_key();
+    let ovmf = format!("{NEW}bios: ovmf\nefidisk0: ceph-librbd:IMAGE-disk-1\n");
+    let unknown = Vm::new(&node, "ceph-librbd", &ovmf).hook();
+    assert!(unknown.code == 0 && unknown.stderr.contains("this VM may still start"), "{unknown:?}");
+
+    install_pve_storage(&node, "9.1.24");
+    assert_both_start(&node, "ceph-librbd", &ovmf, "this VM may still start");
+}
+
+#[test]
 fn a_start_that_needs_the_storages_key_stays_refused() {
     let node = node_with_old_key();
+    install_pve_storage(&node, "9.1.23");
     for rest in [
         OLD.to_owned(),
         format!("{NEW}bios: ovmf\nefidisk0: ceph-librbd:IMAGE-disk-1\n"),

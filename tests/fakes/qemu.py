@@ -9,6 +9,7 @@ import json
 import os
 import re
 import subprocess
+from pathlib import Path
 
 import pve
 from pve import Died
@@ -150,6 +151,24 @@ def write_cloudinit(conf: Config) -> None:
             volume.rbd("info", volume.image)
 
 
+def set_cache_policy(efi_disk: Volume) -> None:
+    """By its changelog, libpve-storage-perl only warns of a failure since 9.1.24."""
+    try:
+        efi_disk.rbd("config", "image", "set", efi_disk.image, "rbd_cache_policy", "writeback")
+    except Died as error:
+        if storage_version() < (9, 1, 24):
+            raise
+        print(f"WARN: {error}")
+
+
+def storage_version() -> tuple[int, ...]:
+    """Returns the node's version of libpve-storage-perl, which is 9.1.7 unless a test sets it."""
+    status = existing("/var/lib/dpkg/status")
+    text = Path(status).read_text() if status else ""
+    found = re.search(r"Package: libpve-storage-perl\nVersion: (\S+)", text)
+    return tuple(map(int, found[1].split("."))) if found else (9, 1, 7)
+
+
 def start(vmid: int, conf: Config) -> None:
     """Runs the steps that follow the hook."""
     for volume in volumes(conf, r"scsi\d+|tpmstate0"):
@@ -158,7 +177,7 @@ def start(vmid: int, conf: Config) -> None:
             raise Died("this stand-in maps no image")
     if has_blockdev(conf) and conf.get("bios") == "ovmf":
         for volume in volumes(conf, "efidisk0"):
-            volume.rbd("config", "image", "set", volume.image, "rbd_cache_policy", "writeback")
+            set_cache_policy(volume)
     # The guest has no memory to load, so the saved state is only opened.
     saved = volumes(conf, "vmstate")
     run = pve.at("/var/run/qemu-server")

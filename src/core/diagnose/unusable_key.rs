@@ -21,6 +21,10 @@ const OF_KEYRING: [Code; 4] = [
     Code::KeyringWithoutUser,
 ];
 
+/// By its changelog, this version of libpve-storage-perl and later ones only warn if they cannot
+/// set an EFI disk's cache policy.
+const CACHE_POLICY_OPTIONAL: [u32; 3] = [9, 1, 24];
+
 /// Returns the failure of a storage's connection, if its keyring is the cause. A keyring that
 /// Proxmox VE's own check rejects does not count, because that check ends every start.
 pub fn failure_of_key<'a>(survey: &'a Survey, storage: &StorageFacts) -> Option<&'a Failure> {
@@ -36,34 +40,48 @@ pub fn failure_of_key<'a>(survey: &'a Survey, storage: &StorageFacts) -> Option<
 
 /// Returns QEMU's connection for a storage, if that is the only one that the guest's start makes.
 /// If it is not known whether the VM gets `-blockdev`, the form that needs less is assumed.
+/// `pve_storage` is the installed version of libpve-storage-perl.
 pub fn only_connection_of_start(
     guest: &Guest,
     storage: &StorageFacts,
     by_blockdev: Option<bool>,
+    pve_storage: &Reading<String>,
 ) -> Option<Connection> {
-    let disks = guest.disks.iter().filter(|disk| disk.storage == storage.section.id);
-    let disks: Vec<&Disk> =
-        disks.filter(|disk| disk.is_needed_at_start() && !disk.is_dropped()).collect();
+    let disks = disks_of_start(guest, storage);
     for form in [true, false] {
         let is_possible = by_blockdev.is_none_or(|known| known == form);
-        if is_possible && !disks.iter().any(|disk| needs_rbd(disk, form)) {
+        if is_possible && !disks.iter().any(|disk| needs_rbd(disk, form, pve_storage)) {
             return storage.connection.of_qemu(form);
         }
     }
     None
 }
 
+/// Returns the disks on a storage that the guest's start needs.
+fn disks_of_start<'a>(guest: &'a Guest, storage: &StorageFacts) -> Vec<&'a Disk> {
+    let disks = guest.disks.iter().filter(|disk| disk.storage == storage.section.id);
+    disks.filter(|disk| disk.is_needed_at_start() && !disk.is_dropped()).collect()
+}
+
 /// Whether Proxmox VE runs `rbd` for this disk during a start, and fails if `rbd` does.
-fn needs_rbd(disk: &Disk, by_blockdev: bool) -> bool {
+fn needs_rbd(disk: &Disk, by_blockdev: bool, pve_storage: &Reading<String>) -> bool {
     match disk.role {
         // It looks for the image, and creates it if `rbd` does not show it.
         Role::Cloudinit => true,
         // It removes the image once the VM has resumed.
         Role::Vmstate => true,
         // It sets the image's cache policy.
-        Role::Efi if by_blockdev => true,
+        Role::Efi if by_blockdev && requires_cache_policy(pve_storage) => true,
         _ => disk.access == RbdDriver::Krbd,
     }
+}
+
+/// Whether libpve-storage-perl is known to be older than [`CACHE_POLICY_OPTIONAL`].
+fn requires_cache_policy(pve_storage: &Reading<String>) -> bool {
+    let Some(version) = pve_storage.known() else { return false };
+    let numbers: Result<Vec<u32>, _> =
+        version.split(['.', '-', '+', '~']).take(3).map(str::parse).collect();
+    numbers.is_ok_and(|numbers| numbers[..] < CACHE_POLICY_OPTIONAL[..])
 }
 
 /// Whether a failure of QEMU's connection leaves it open if QEMU's key works.
@@ -88,7 +106,7 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
         };
         findings.push(Finding {
             severity: Severity::Warning,
-            summary: summary(storage, key).text(),
+            summary: summary(&survey.guest, storage, key).text(),
             storages: vec![id.clone()],
             ..attempt.why()
         });
@@ -96,13 +114,33 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-fn summary(storage: &StorageFacts, key: &UnusableKey) -> Advice {
+fn summary(guest: &Guest, storage: &StorageFacts, key: &UnusableKey) -> Advice {
+    let has_efi_disk = disks_of_start(guest, storage).iter().any(|disk| disk.role == Role::Efi);
     let with_drive = key.connection.of_qemu(false);
     let depends_on_form = with_drive.as_ref() != Some(&storage.connection);
     let storage = storage.section.id.clone();
-    if key.by_blockdev.is_none() && depends_on_form {
+    if has_efi_disk && key.by_blockdev != Some(false) {
+        Advice::KeyPerhapsNeededByEfiDisk { storage }
+    } else if key.by_blockdev.is_none() && depends_on_form {
         Advice::KeyPerhapsNeededByStart { storage }
     } else {
         Advice::KeyNotNeededByStart { storage }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_version_that_is_known_to_be_older_requires_the_cache_policy() {
+        let requires = |version: &str| requires_cache_policy(&Reading::Known(version.to_owned()));
+        for version in ["9.0.18", "9.1.7", "9.1.23", "9.1.23+local1"] {
+            assert!(requires(version), "{version}");
+        }
+        for version in ["9.1.24", "9.1.100", "9.2.0", "10.0.0", "1:9.0.0", "new", ""] {
+            assert!(!requires(version), "{version}");
+        }
+        assert!(!requires_cache_policy(&Reading::Unknown(Failure::late("read the version"))));
     }
 }

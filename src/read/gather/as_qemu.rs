@@ -10,6 +10,7 @@ use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::read::gather::SurveyOptions;
 use crate::read::gather::clusters::{ask_ceph, storages_and_clusters_of};
+use crate::read::pve::packages::installed_version;
 use crate::read::pve::qemu;
 use crate::sys::root::Root;
 use std::cell::LazyCell;
@@ -51,12 +52,14 @@ pub fn read_again(root: &Root, options: &SurveyOptions, surveys: &mut [Survey]) 
 
 fn by_connection(root: &Root, surveys: &[Survey]) -> HashMap<Connection, Vec<StorageToRead>> {
     let installed = LazyCell::new(|| qemu::installed(root));
+    let pve_storage = LazyCell::new(|| installed_version(root, "libpve-storage-perl"));
     let mut all: HashMap<Connection, Vec<StorageToRead>> = HashMap::new();
     for (index, survey) in surveys.iter().enumerate() {
         for (id, storage) in &survey.storages {
             let Some(failure) = failure_of_key(survey, storage) else { continue };
             let by_blockdev = qemu::by_blockdev(&survey.guest, &installed);
-            let Some(of_qemu) = only_connection_of_start(&survey.guest, storage, by_blockdev)
+            let Some(of_qemu) =
+                only_connection_of_start(&survey.guest, storage, by_blockdev, &pve_storage)
             else {
                 continue;
             };

@@ -26,6 +26,7 @@ pub mod members;
 mod mounts;
 pub mod node;
 pub mod our_snippet;
+pub mod packages;
 pub mod peer_ssh;
 mod property;
 pub mod qemu;

@@ -7,17 +7,14 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::lossy;
 use crate::read::krbd::version;
+use crate::read::pve::packages::installed_version;
 use crate::read::pve::qmp::{Qmp, Question};
 use crate::read::pve::qmp_answers::VersionInfo;
-use crate::sys::limited_read::SizeLimit;
 use crate::sys::root::Root;
 use std::time::Duration;
 
 /// The first machine version that is started with `-blockdev`.
 const BLOCKDEV: (u32, u32) = (10, 0);
-
-/// dpkg's database of installed packages.
-const INSTALLED: &str = "/var/lib/dpkg/status";
 
 /// Whether Proxmox VE passes a VM's disks with `-blockdev`, or `None` if unknown. `installed` is
 /// this node's QEMU version.
@@ -68,17 +65,7 @@ pub fn running_version(root: &Root, vmid: u32) -> Result<String, Failure> {
 
 /// The release of the QEMU that is installed here.
 pub fn installed(root: &Root) -> Reading<String> {
-    let what = || format!("read in {INSTALLED} which pve-qemu-kvm is installed");
-    let status = SizeLimit::LIST.read(root.path(INSTALLED));
-    let status = status.map_err(|error| Failure::io(what(), &error));
-    let missing = || Failure::new(what(), "it is not there");
-    status.and_then(|status| release(&String::from_utf8_lossy(&status)).ok_or_else(missing)).into()
-}
-
-fn release(status: &str) -> Option<String> {
-    let mut entries = status.split("\n\n");
-    let entry = entries.find(|entry| entry.lines().any(|line| line == "Package: pve-qemu-kvm"))?;
-    entry.lines().find_map(|line| line.strip_prefix("Version: ")).map(str::to_owned)
+    installed_version(root, "pve-qemu-kvm")
 }
 
 #[cfg(test)]
@@ -116,13 +103,5 @@ mod tests {
             let old = format!("-drive\0file={file}{device}");
             assert_eq!(has_librbd_and_iothread(old.as_bytes()), is_librbd, "{file}");
         }
-    }
-
-    #[test]
-    fn the_installed_release_is_that_of_the_package() {
-        let status = "Package: a\nVersion: 1\n\nPackage: pve-qemu-kvm\nStatus: install ok \
-            installed\nVersion: 10.0.2-4\n\n";
-        assert_eq!(release(status).as_deref(), Some("10.0.2-4"));
-        assert_eq!(release("Package: qemu\nVersion: 1\n"), None);
     }
 }

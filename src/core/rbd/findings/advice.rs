@@ -94,6 +94,9 @@ advice! {
     KeyPerhapsNeededByStart { storage } Anytime
         "the key of the storage {storage} is missing or rejected, so backups and snapshots will \
             fail; the start fails too if the VM's machine version is older than 10.0";
+    KeyPerhapsNeededByEfiDisk { storage } Anytime
+        "the key of the storage {storage} is missing or rejected, so backups and snapshots will \
+            fail; this VM may still start, unless Proxmox VE needs that key for its EFI disk";
     // Added to advice about a storage with a `monhost`.
     AdministerExternalCluster Anytime
         "The cluster is external, and `ceph` needs its admin key: run `ceph` on one of that \
@@ -345,6 +348,9 @@ advice! {
     // After a refused start. Ignoring a finding is not offered if that would put data at risk.
     CheckForMore { vmid } Anytime
         "`rbd-preflight check {vmid}` shows more";
+    TryAgainAfterPeering Anytime
+        "If the other client has just died, try again in a minute: Ceph's 30 s begin anew whenever \
+            an OSD of the image stops or returns";
     StartIgnoring { vmid, codes } MadeSure
         "If you are sure that the guest can start anyway, `rbd-preflight start {vmid} --ignore \
             {codes}` lets it through once";
