@@ -330,7 +330,8 @@ fn hints(session: &GuestSession, report: &GuestReport) -> Vec<String> {
     let ignoring = text::override_advice(report, session.policy.settings.on_error, is_managed);
     let allowing = how_to_allow_start(report, &session.policy)
         .map(|allow| allow_and_run(&allow, "start", survey.guest.vmid));
-    by_script.into_iter().chain(allowing).chain(ignoring).collect()
+    let second_try = text::second_try_advice(report);
+    by_script.into_iter().chain(second_try).chain(allowing).chain(ignoring).collect()
 }
 
 /// A repair that the start needs, and that the guest's mode forbids.

@@ -7,7 +7,7 @@ use crate::base::reading::{Reading, error_text};
 use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::own_hookscript::{may_change_verdict, own_hookscript};
-use crate::diagnose::start_verdict::{NextStep, Verdict};
+use crate::diagnose::start_verdict::{NextStep, Verdict, WaitReason};
 use crate::facts::ceph::image::{ImageFacts, ImageReading};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{Disk, Guest, Role};
@@ -291,6 +291,17 @@ pub fn first_reason(report: &GuestReport) -> String {
     let groups = same_problems(report.start_verdict().reasons());
     let Some(group) = groups.first() else { return String::new() };
     with_place(group) + &more_problems(&groups)
+}
+
+/// Returns advice to try again, if a start was refused for a watch that may yet expire.
+pub fn second_try_advice(report: &GuestReport) -> Option<String> {
+    let start_verdict = report.start_verdict();
+    let is_watched =
+        start_verdict.reasons().any(|it| matches!(it.code, Code::InUseElsewhere | Code::LockDying));
+    if is_watched && start_verdict.wait_reason(&report.survey) == Some(WaitReason::Watcher) {
+        return Some(Advice::TryAgainAfterPeering.text());
+    }
+    None
 }
 
 /// Returns advice on overriding a refusal, if that can help and risks no data. `start --ignore`

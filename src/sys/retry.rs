@@ -12,10 +12,12 @@ pub fn until_ok<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>
     let end = Instant::now() + limit;
     let mut pause = FIRST_PAUSE;
     loop {
-        match attempt() {
-            Err(_) if Instant::now() + pause < end => std::thread::sleep(pause),
-            result => return result,
+        let result = attempt();
+        let left = end.saturating_duration_since(Instant::now());
+        if result.is_ok() || left.is_zero() {
+            return result;
         }
+        std::thread::sleep(pause.min(left));
         pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
@@ -35,6 +37,13 @@ pub fn until(limit: Duration, pause: Duration, mut condition: impl FnMut() -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_try_is_at_the_limit() {
+        let (begun, limit) = (Instant::now(), 2 * FIRST_PAUSE);
+        let attempt = || if begun.elapsed() < limit { Err("too early") } else { Ok(()) };
+        assert_eq!(until_ok(limit, attempt), Ok(()));
+    }
 
     #[test]
     fn what_succeeds_later_has_succeeded() {

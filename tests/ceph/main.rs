@@ -46,6 +46,7 @@ mod names;
 mod options;
 mod other_nodes;
 mod owners;
+mod peering;
 mod placement;
 mod quorum;
 mod readers;

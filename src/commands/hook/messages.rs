@@ -115,6 +115,9 @@ fn tell_refusal(session: &GuestSession, report: &GuestReport) {
     let codes = listed(reasons.collect::<BTreeSet<&str>>());
     say(&format!("{}: start refused ({codes})", text::title(&report.survey.guest)));
     let vmid = report.survey.guest.vmid;
+    if let Some(second_try) = text::second_try_advice(report) {
+        say(&second_try);
+    }
     say(&Advice::CheckForMore { vmid: vmid.to_string() }.text());
     if let Some(allow) = how_to_allow_start(report, &session.policy) {
         say(&allow.text());

@@ -12,13 +12,15 @@
 //! |---|---|
 //! | Ceph to answer, or a full pool to get room | `deadline` (120 s) |
 //! | another client to close the image, or Ceph to drop a dead one | `watcher_grace` (40 s) |
+//! | the same in a start by HA, unless `watcher_grace` is set | 70 s |
 //! | quorum or a reading that a repair needs | `watcher_grace` |
 //! | the guest's own last process to exit | 20 s |
 //! | another process to close the disk's device | 10 s |
 //! | a failed reading to succeed | three checks |
 //!
 //! It checks again every second while it waits for a client, and otherwise at least every 5 s
-//! ([`longest_pause`]). A new cause gets its own time. Within a check it also waits
+//! ([`longest_pause`]), and a last time at the limit. A new cause gets its own time.
+//! Within a check it also waits
 //!
 //! - for each cluster: `connect_timeout`, twice as long each time that one did not answer, and for
 //!   the whole survey at most `check_deadline`;
@@ -65,6 +67,7 @@ use crate::diagnose::rebuild_budget;
 use crate::diagnose::start_verdict::WaitReason;
 use crate::facts::boot::Starter;
 use crate::facts::pve::guest::Guest;
+use crate::facts::survey::Survey;
 use crate::plan::urgency::Urgency;
 use crate::rbd::action::{Action, ActionReport};
 use crate::settings::GuestSettings;
@@ -98,10 +101,18 @@ const READINGS: u32 = 3;
 
 /// Returns how long a run waits for a cause, from when it first saw it. `checks` is the number of
 /// checks so far.
-pub fn longest_wait(reason: WaitReason, checks: u32, settings: &GuestSettings) -> Duration {
+pub fn longest_wait(
+    reason: WaitReason,
+    checks: u32,
+    survey: &Survey,
+    settings: &GuestSettings,
+) -> Duration {
     let seconds = Duration::from_secs;
     match reason {
         WaitReason::Answer => settings.deadline,
+        WaitReason::Watcher if survey.node.client_evidence.is_start_by_ha => {
+            settings.watcher_grace_of_ha
+        }
         // Ceph drops the watch of a dead client within 30 s.
         WaitReason::Watcher | WaitReason::Repair => settings.watcher_grace,
         // Proxmox VE waits as long for its scope (`PVE::Systemd::wait_for_unit_removed`).

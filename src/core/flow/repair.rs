@@ -131,8 +131,22 @@ enum BatchOutcome {
 struct CurrentWait {
     reason: WaitReason,
     since: Duration,
-    /// The delay before the next check.
+    /// The usual delay before the next check. The last one of a wait may be shorter.
     pause: Duration,
+    /// When that check begins.
+    check_at: Duration,
+}
+
+impl CurrentWait {
+    /// Returns until when the cause is known to have lasted, once the check has ended at `now`.
+    fn seen_at(self, now: Duration) -> Duration {
+        match self.reason {
+            // Such a check has itself waited for the answer.
+            WaitReason::Answer | WaitReason::Reading => now,
+            // A client or a process may have gone while a slow check was reading something else.
+            _ => self.check_at,
+        }
+    }
 }
 
 enum AfterCheck {
@@ -175,7 +189,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                     return Ok(report);
                 }
             };
-            world.sleep(wait.pause);
+            world.sleep(wait.check_at.saturating_sub(world.now()));
             if !report.survey.is_unanswered() {
                 self.deadlines.ceph_has_answered(world.now());
             }
@@ -263,14 +277,13 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Surveys the guest. In its first check, the hook retries while /etc/pve is unreadable.
     fn survey(&mut self, first_check_began: Option<Duration>) -> Result<Survey> {
         let retry_until = match first_check_began {
-            Some(began) if self.policy.trigger == Trigger::BeforeStart => {
-                self.deadlines.ceph.min(began + PMXCFS_WAIT)
-            }
+            Some(began) if self.policy.trigger == Trigger::BeforeStart => began + PMXCFS_WAIT,
             _ => Duration::ZERO,
         };
         loop {
             let result = self.survey_once();
-            if result.is_ok() || self.world.now() + FIRST_PAUSE >= retry_until {
+            let now = self.world.now();
+            if result.is_ok() || now >= retry_until || now + FIRST_PAUSE >= self.deadlines.ceph {
                 return result;
             }
             self.world.sleep(FIRST_PAUSE);
@@ -580,22 +593,27 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         // Each cause is timed from when it was first seen, since an earlier rebuild may have been
         // slow. A change that may have left a watcher starts the time anew.
         let ongoing = previous_wait.filter(|previous| previous.reason == reason);
-        let since = match ongoing {
-            Some(ongoing) if !may_have_left_watcher(report) => ongoing.since,
-            _ => now,
+        let (since, seen_at) = match ongoing {
+            Some(ongoing) if !may_have_left_watcher(report) => {
+                (ongoing.since, ongoing.seen_at(now))
+            }
+            _ => (now, now),
         };
-        let longest = longest_wait(reason, checks, &self.policy.settings);
-        let until = (since + longest).min(self.deadlines.end_of_wait(reason));
-        if now + pause >= until {
+        let limit = since + longest_wait(reason, checks, &report.survey, &self.policy.settings);
+        let deadline = self.deadlines.end_of_wait(reason);
+        // A wait ends with a check at its limit. At the run's deadline there is no time for one.
+        let check_at = limit.clamp(now, now + pause);
+        if seen_at >= limit || check_at >= deadline {
             return AfterCheck::Answer(format!("the time to wait for {reason} is over"));
         }
         if ongoing.is_none() {
             let vmid = report.survey.guest.vmid;
-            let seconds = (until - now).as_secs();
+            let longest = limit.min(deadline) - now;
+            let seconds = longest.as_secs();
             log::info!("guest {vmid}: waiting up to {seconds} s for {reason} [{}]", codes(report));
-            self.world.report(RunEvent::Waits(report, until - now));
+            self.world.report(RunEvent::Waits(report, longest));
         }
-        AfterCheck::Wait(CurrentWait { reason, since, pause })
+        AfterCheck::Wait(CurrentWait { reason, since, pause, check_at })
     }
 
     fn may_change(&self) -> bool {

@@ -9,7 +9,7 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
 use crate::facts::boot::Starter;
 use crate::facts::survey::Survey;
-use crate::flow::deadlines::{FIRST_PAUSE, longest_wait};
+use crate::flow::deadlines::longest_wait;
 use crate::plan::assessment::GuestReport;
 use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::next_start::obstacles;
@@ -96,7 +96,7 @@ fn first_step(report: &GuestReport, policy: &Policy, can_defer: bool) -> FirstSt
         return FirstStep::Defer;
     }
     let refuses = start_verdict.exit_of_hook(policy) != Exit::Ready;
-    let has_time = |reason: &WaitReason| longest_wait(*reason, 1, settings) > FIRST_PAUSE;
+    let has_time = |reason: &WaitReason| !longest_wait(*reason, 1, survey, settings).is_zero();
     match start_verdict.wait_reason(survey).filter(has_time) {
         Some(reason) => FirstStep::Wait { reason, then_refuses: refuses },
         None if refuses => FirstStep::Refuse,

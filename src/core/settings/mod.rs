@@ -123,6 +123,9 @@ pub struct GuestSettings {
     pub rebuild_deadline: Duration,
     /// How long to wait for a watcher that may be dead (an OSD drops it after a little over 30 s).
     pub watcher_grace: Duration,
+    /// The same in a start by HA. It is longer unless `watcher_grace` is set: an OSD times a dead
+    /// watch anew after each peering, and a failed node's OSDs often return during the failover.
+    pub watcher_grace_of_ha: Duration,
     /// How long after boot a deferred start may still happen; zero disables deferred starts.
     pub late_start: Duration,
     /// Whether the hook maps krbd disks, in parallel and with retries.
@@ -501,6 +504,7 @@ impl Default for GuestSettings {
             connect_timeout: Duration::from_secs(10),
             rebuild_deadline: Duration::from_secs(60),
             watcher_grace: Duration::from_secs(40),
+            watcher_grace_of_ha: Duration::from_secs(70),
             late_start: Duration::from_secs(24 * 3600),
             map: true,
             shared_disks: Vec::new(),
@@ -522,6 +526,7 @@ impl GuestSettings {
         for (name, _, time) in &TIMES {
             set(time(self), keys.times.get(name).copied());
         }
+        set(&mut self.watcher_grace_of_ha, keys.times.get("watcher_grace").copied());
         set(&mut self.map, keys.map);
         set(&mut self.shared_disks, keys.shared_disks.clone());
         set(&mut self.readers, keys.readers.clone());

@@ -70,7 +70,7 @@ fn only_the_hook_waits_for_etc_pve_and_not_for_long() {
         (is_checked, world.now())
     };
     assert_eq!(outcome(Trigger::BeforeStart, 3), (true, seconds(3)));
-    assert_eq!(outcome(Trigger::BeforeStart, 60), (false, PMXCFS_WAIT - FIRST_PAUSE));
+    assert_eq!(outcome(Trigger::BeforeStart, 60), (false, PMXCFS_WAIT));
     assert_eq!(outcome(Trigger::ByHand, 3), (false, Duration::ZERO));
 }
 

@@ -1,7 +1,79 @@
 //! What a start waits for, and for how long.
 
 use super::*;
+use crate::facts::boot::Starter;
+use crate::facts::krbd::holders::{Holder, Process};
 use crate::settings::Mode;
+use crate::tests::values::{KERNEL, known, map, policy, users};
+
+/// A guest whose device is open in a process, which may belong to a guest.
+fn held_by(guest: Option<u32>) -> Survey {
+    let mut survey = sample_survey();
+    map(&mut survey, KRBD);
+    watch(&mut survey, KRBD, KERNEL);
+    let process = Process { pid: 7, command: "kvm".to_owned(), guest };
+    let holder = Holder::Process { device: "rbd0".to_owned(), process };
+    known(&mut users(&mut survey).holders).push(holder);
+    survey
+}
+
+/// Returns after how long the hook refuses a start whose obstacle stays.
+fn refused_after(survey: Survey, policy: &Policy) -> Duration {
+    let world = Scripted::always(survey);
+    assert!(world.repair(policy).start_verdict().stops());
+    world.now()
+}
+
+#[test]
+fn a_wait_ends_with_a_check_at_its_limit() {
+    for (blocked, limit) in [(held_by(None), 10), (held_by(Some(516)), 20), (watched(), 40)] {
+        assert_eq!(refused_after(blocked.clone(), &before_start()), seconds(limit));
+        for survey_takes in [0, 1, 2, 3, 7].map(seconds) {
+            // A survey shows the state at its beginning, and the wait begins when the first ends.
+            let (blocked, free) = (blocked.clone(), sample_survey());
+            let state = move |now| {
+                let is_blocked = now - survey_takes < survey_takes + seconds(limit);
+                Ok(if is_blocked { &blocked } else { &free }.clone())
+            };
+            let world = Scripted { survey_takes, ..Scripted::new(state) };
+            let report = world.repair(&before_start());
+            assert!(!report.start_verdict().stops(), "{limit} s, surveys of {survey_takes:?}");
+        }
+    }
+}
+
+#[test]
+fn a_reading_that_has_itself_waited_past_the_limit_is_not_repeated() {
+    let mut survey = sample_survey();
+    image(&mut survey, LIBRBD).watchers = unread();
+    let world = Scripted { survey_takes: seconds(35), ..Scripted::always(survey) };
+    world.repair(&before_start());
+    assert_eq!(world.count(Call::Survey), 2);
+}
+
+#[test]
+fn no_check_begins_at_the_hooks_deadline() {
+    let mut policy = before_start();
+    policy.settings.deadline = seconds(10);
+    assert_eq!(refused_after(held_by(None), &policy), Duration::from_millis(7500));
+}
+
+#[test]
+fn only_ha_waits_longer_for_a_watcher_and_only_if_no_grace_is_set() {
+    for (settings, starter, is_start_by_ha, expected) in [
+        ("", Starter::Program, true, 70),
+        ("", Starter::Program, false, 40),
+        ("", Starter::Person, false, 40),
+        ("watcher_grace: 40", Starter::Program, true, 40),
+        ("watcher_grace: 0", Starter::Program, true, 0),
+        ("guests: {516: {watcher_grace: 90}}", Starter::Program, true, 90),
+    ] {
+        let mut survey = watched();
+        survey.node.client_evidence.is_start_by_ha = is_start_by_ha;
+        let policy = Policy { starter, ..policy(settings).on(Trigger::BeforeStart) };
+        assert_eq!(refused_after(survey, &policy), seconds(expected), "{settings} {starter}");
+    }
+}
 
 #[test]
 fn a_start_goes_on_within_a_second_after_a_watch_is_gone() {
@@ -50,7 +122,12 @@ fn a_wait_begins_anew_for_another_cause_and_after_a_change_that_may_have_left_a_
     let waits_on = |reason, change, result| {
         let actions = vec![ActionReport::new(action("a", change), result)];
         let report = GuestReport { actions, ..report.clone() };
-        let previous = CurrentWait { reason, since: Duration::ZERO, pause: FIRST_PAUSE };
+        let previous = CurrentWait {
+            reason,
+            since: Duration::ZERO,
+            pause: FIRST_PAUSE,
+            check_at: world.now(),
+        };
         let next = run.wait_or_answer(&report, Patience::Deadline, 2, Some(previous));
         matches!(next, AfterCheck::Wait(_))
     };
