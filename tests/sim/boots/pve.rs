@@ -226,18 +226,19 @@ fn check_until(p: &Process, vmid: u32, starter: Starter, deadline: Duration) -> 
     let (mut pause, mut limit, mut in_use) = (Duration::from_millis(500), connect_timeout, None);
     loop {
         let disks = check_once(p, vmid, limit);
-        let until = match disks {
+        let (end_of_wait, latest) = match disks {
             DiskState::Ready => return disks,
             DiskState::Away(_) => {
                 (limit, in_use) = ((limit * 2).min(check_deadline), None);
-                deadline
+                (deadline, deadline)
             }
-            DiskState::InUse(_) => end.min(*in_use.get_or_insert(p.time()) + watcher_grace),
+            DiskState::InUse(_) => (*in_use.get_or_insert(p.time()) + watcher_grace, end),
         };
-        if p.time() + pause >= until {
+        let check_at = end_of_wait.min(p.time() + pause);
+        if p.time() >= end_of_wait || check_at >= latest {
             return disks;
         }
-        p.pause(pause);
+        p.pause_until(check_at);
         pause = (pause * 2).min(seconds(5));
     }
 }

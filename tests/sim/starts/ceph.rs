@@ -130,6 +130,13 @@ impl Ceph {
         }
     }
 
+    /// After a peering, the OSD does not know when it last heard of a client.
+    pub fn time_watches_anew(&mut self, now: Duration) {
+        for watch in self.watches.iter_mut().filter(|watch| now < watch.lapses_at) {
+            watch.lapses_at = watch.lapses_at.max(now + WATCH_TIMEOUT);
+        }
+    }
+
     /// Ceph drops a watch, and its client does not register it again.
     pub fn lose_watch(&mut self, handle: Handle, now: Duration) {
         for watch in self.watches.iter_mut().filter(|watch| watch.handle == handle) {

@@ -77,6 +77,8 @@ pub struct Host {
     pub process_ids: BTreeMap<u32, Pid>,
     /// The states of the QEMUs that were killed, and do not exit.
     pub stuck: BTreeMap<Pid, char>,
+    /// A process that has a device open, writes no more, and closes it in time for a start.
+    pub passing_holder: Option<Pid>,
     // The rest is in /run/rbd-preflight.
     /// The note of each guest's last start, and when that failed, as its task log shows.
     pub last_starts: BTreeMap<u32, (StartNote, Option<Duration>)>,

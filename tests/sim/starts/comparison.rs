@@ -5,12 +5,14 @@
 //! So each history's cluster also plays a quiet one: nothing fails by chance, and each event ends
 //! before the next begins. Its starts are compared one by one, until the first that is not safe.
 
-use super::ceph::{Handle, Program};
+use super::ceph::{Handle, Program, WATCH_TIMEOUT};
 use super::cluster::Cluster;
+use super::invariants::time_to_close;
 use super::scenario::{Event, FIRST, HOSTS, HostId, ImageId, OUTSIDER, Scenario};
 use super::{Counts, total};
 use crate::chance::{NEVER, between, pick, rng_of, seconds};
 use crate::excuses::{self, Excuse};
+use crate::scheduler::Pid;
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::settings::GuestSettings;
 use std::collections::BTreeSet;
@@ -26,6 +28,10 @@ const SPACING: Duration = seconds(400);
 enum Delay {
     /// Ceph has yet to drop the watch of a dead client that nothing shows to be dead.
     DeadWatch,
+    /// A peering has begun the time of that watch anew.
+    Peering,
+    /// A process has yet to close the disk's device.
+    Holder { is_old_qemu: bool },
     /// The second check of a lock's owner.
     SecondCheck,
     /// Features are enabled, or an object map is rebuilt.
@@ -36,6 +42,8 @@ impl Delay {
     fn longest(self) -> Duration {
         match self {
             Self::DeadWatch | Self::SecondCheck => seconds(32),
+            Self::Peering => WATCH_TIMEOUT,
+            Self::Holder { is_old_qemu } => time_to_close(is_old_qemu),
             Self::Repair => GuestSettings::default().rebuild_deadline,
         }
     }
@@ -78,12 +86,24 @@ impl Scenario {
         events.push((SPACING, Event::Start(vmid)));
         let (host, recovery) = (plan.node, between(rng, 120, 150));
         let lasts = seconds(pick(rng, &[80, 900]));
-        match rng.u32(0..4) {
+        let image = pick(rng, &plan.disks);
+        if self.images[image].by_kernel && rng.bool() {
+            let is_old_qemu = rng.bool();
+            let lasts = between(rng, 1, time_to_close(is_old_qemu).as_secs());
+            events.push((SPACING, Event::StartBesideHolder { vmid, image, is_old_qemu, lasts }));
+        }
+        match rng.u32(0..5) {
             0 => events.extend([
                 (SPACING, Event::KillQemu(vmid)),
                 (between(rng, 10, 60), Event::Start(vmid)),
             ]),
             1 => events.push((SPACING, Event::PowerCut { host, lasts, recovery: seconds(90) })),
+            // If the node ran an OSD, the time of a watch may begin only just before HA's start.
+            // A recovery that is this fast has the same effect.
+            2 => events.extend([
+                (SPACING, Event::Failover { host, lasts, recovery: seconds(1) }),
+                (between(rng, 2, 29), Event::Peering),
+            ]),
             _ => events.push((SPACING, Event::Failover { host, lasts, recovery })),
         }
         let GuestSettings { readers, shared_disks, .. } = self.settings.clone();
@@ -121,6 +141,16 @@ impl Cluster {
         }
     }
 
+    /// Ceph has timed all watches anew, which concerns the starts that are under way.
+    pub fn note_peering(&mut self) {
+        for start in self.outcome.starts.iter_mut().filter(|start| start.took.is_none()) {
+            start.traits.insert("starts during a peering");
+            if start.delays.contains(&Delay::DeadWatch) {
+                start.delays.insert(Delay::Peering);
+            }
+        }
+    }
+
     fn note_users(&self, start: &mut Start, node: HostId, image: ImageId) {
         let has_lock = self.ceph.images[image].model.features.contains(Features::EXCLUSIVE_LOCK);
         let addresses = self.scenario.addresses;
@@ -130,11 +160,17 @@ impl Cluster {
         for user in self.ceph.watchers(image, start.begun).filter(|it| self.ceph.is_open(*it)) {
             let client = &self.ceph.clients[user.client];
             let devices = self.devices(node).filter(|device| device.handle == user);
-            let mut holders = devices.flat_map(|device| &device.holders);
+            let holders = devices.flat_map(|device| &device.holders);
+            let (passing, staying): (Vec<&(Pid, Option<u32>)>, Vec<_>) =
+                holders.partition(|(pid, _)| self.hosts[node].passing_holder == Some(*pid));
+            if let Some((_, guest)) = passing.first() {
+                start.delays.insert(Delay::Holder { is_old_qemu: guest.is_some() });
+                start.traits.insert("holders that pass");
+            }
             // Proxmox VE maps every image for writing, so only its own node knows better.
             let only_reads = match client.program {
                 Program::Kernel if client.host == node => {
-                    holders.all(|(_, guest)| self.only_reads(*guest, image))
+                    staying.iter().all(|(_, guest)| self.only_reads(*guest, image))
                 }
                 _ => client.only_reads,
             };

@@ -1,6 +1,7 @@
 //! The course of a history: trouble and people, then the calm, in which every guest has to start.
 
 use super::ceph::{Handle, Program, WATCH_TIMEOUT};
+use super::invariants::time_to_close;
 use super::scenario::{Event, Fact, HostId, ImageId, OUTSIDER};
 use super::{Process, pve, tool};
 use crate::chance::{NEVER, seconds};
@@ -35,7 +36,10 @@ pub fn play(p: &Process) {
     trace!(p, "--- The trouble is over.");
     p.machine().guests.iter_mut().for_each(|guest| guest.failures.clear());
     let vmids = p.machine().vmids();
-    if !p.machine().scenario.is_quiet {
+    if p.machine().scenario.is_quiet {
+        // The last QEMU may have to wait for a dead client before its first write.
+        p.pause(WATCH_TIMEOUT * 2);
+    } else {
         vmids.for_each(|vmid| start_in_calm(p, vmid));
     }
     p.machine().outcome.is_finished = true;
@@ -284,6 +288,16 @@ fn happen(p: &Process, event: Event) {
             p.pause(age);
             happen(p, Event::Start(vmid));
         }
+        Event::StartBesideHolder { vmid, image, is_old_qemu, lasts } => {
+            happen(p, Event::Stop(vmid));
+            p.run_on(home(vmid), ("holder", 0), move |p| {
+                hold_during_start(p, vmid, image, is_old_qemu, lasts);
+            });
+        }
+        Event::Peering => {
+            p.machine().ceph.time_watches_anew(p.time());
+            p.machine().note_peering();
+        }
         Event::InvalidateObjectMap(image) => {
             let image = &mut p.machine().ceph.images[image].model;
             image.map_invalid = image.features.contains(Features::OBJECT_MAP);
@@ -292,6 +306,20 @@ fn happen(p: &Process, event: Event) {
     if let Event::WatchesLost { image, .. } = event {
         renew_watches(p, |handle, _| handle.image == image);
     }
+}
+
+/// Opens the image's device, has the guest started, and exits when the time is over.
+fn hold_during_start(p: &Process, vmid: u32, image: ImageId, is_old_qemu: bool, lasts: Duration) {
+    let node = p.machine().guest(vmid).node;
+    let linked = p.machine().linked(node, image).map(|device| device.id);
+    let Some(id) = linked.or_else(|| p.map((node, image), false, NEVER).ok()) else { return };
+    let guest = if is_old_qemu { Some(vmid) } else { None };
+    p.machine().device(node, id).expect("it is mapped").holders.push((p.pid, guest));
+    if lasts <= time_to_close(is_old_qemu) {
+        p.machine().hosts[node].passing_holder = Some(p.pid);
+    }
+    spawn_event(p, Event::Start(vmid));
+    p.pause(lasts);
 }
 
 /// One librbd client has both images open, and watches only the `other`.

@@ -6,6 +6,8 @@
 //!    would. A refused start leaves nothing mapped.
 //! 9. A start is refused only for a reason that is still true, or that could not be read again.
 //!    The hook first gives another client `watcher_grace` to go, even if its checks fail meanwhile.
+//!    A process has 10 s to close a device, and the guest's old QEMU has 20 s. Only the hook's
+//!    deadline may end such a wait early, and by no more than one pause.
 //!    No start is refused while time is left and waiting alone would let the hook repair it.
 //! 10. The hook answers within its deadline, and soon after the cause has gone. Neither it nor
 //!     `start` pauses beyond its deadline, or waits for a second look that follows no first one.
@@ -97,6 +99,11 @@ const PAUSE_FOR_SECOND_LOOK: Duration = seconds(32);
 const PAUSE_FOR_DEVICE: Duration = seconds(12);
 /// What the hook needs besides `watcher_grace` to look at a lock's owner twice, and break the lock.
 const TIME_TO_BREAK_LOCK: Duration = seconds(60);
+
+/// How long the hook has to wait for a process that has a disk's device open.
+pub fn time_to_close(is_old_qemu: bool) -> Duration {
+    seconds(if is_old_qemu { 20 } else { 10 })
+}
 
 /// What a run is about to do to an image.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -697,7 +704,8 @@ impl Tool<'_> {
         let mut used = BTreeSet::new();
         let mut cluster = p.machine();
         let (witness, disks) = (&cluster.witnesses[&p.pid], &cluster.guest(self.vmid).disks);
-        let GuestSettings { deadline, watcher_grace, .. } = self.policy.settings;
+        let GuestSettings { deadline, watcher_grace, watcher_grace_of_ha, .. } =
+            self.policy.settings;
         if witness.deadline.is_some_and(|deadline| p.time() > deadline + WATCHDOG) {
             violations.push("10: the hook answers after its deadline".to_owned());
         }
@@ -725,9 +733,18 @@ impl Tool<'_> {
         let is_client = |reason: &&Finding| {
             matches!(Cause::of(reason.code), Some(Cause::Watched | Cause::OwnerElsewhere))
         };
-        let is_early = p.time() + PAUSE < witness.begun + watcher_grace.min(deadline);
-        if is_early && !goes_on && reasons.iter().all(is_client) {
+        let is_at_deadline = p.time() + PAUSE >= witness.begun + deadline;
+        let is_refused_before =
+            |limit| !goes_on && !is_at_deadline && p.time() < witness.begun + limit;
+        let grace = if self.is_below_ha(&cluster) { watcher_grace_of_ha } else { watcher_grace };
+        if is_refused_before(grace) && reasons.iter().all(is_client) {
             violations.push("9: a start is refused before a client has had time to go".to_owned());
+        }
+        if !goes_on && reasons.iter().all(|reason| reason.code == Code::MappingBusy) {
+            counts.push(races::DEVICE_STAYS_OPEN);
+            if self.time_for_holders(&cluster).is_some_and(is_refused_before) {
+                violations.push("9: a start is refused before a holder has had time".to_owned());
+            }
         }
         let has_time = p.time() + TIME_TO_BREAK_LOCK < witness.begun + deadline;
         let is_curable = |reason: &&Finding| self.is_curable(&cluster, reason);
@@ -776,6 +793,23 @@ impl Tool<'_> {
         violations.iter().for_each(|violation| p.violate(violation));
     }
 
+    /// Returns the time that the processes get which the run has last seen on the guest's devices.
+    /// Another guest gets none, because it will not close its disk by itself.
+    fn time_for_holders(&self, cluster: &Cluster) -> Option<Duration> {
+        let seen = &cluster.witnesses[&self.p.pid].surveyed.holders;
+        let mut longest = None;
+        for device in cluster.devices(self.node) {
+            let Some(seen) = seen.get(&device.handle.image) else { continue };
+            for (_, guest) in device.holders.iter().filter(|(pid, _)| seen.contains(pid)) {
+                if guest.is_some_and(|guest| guest != self.vmid) {
+                    return None;
+                }
+                longest = longest.max(Some(time_to_close(guest.is_some())));
+            }
+        }
+        longest
+    }
+
     /// Whether the hook can repair this, and nothing but time is in the way.
     fn is_curable(&self, cluster: &Cluster, reason: &Finding) -> bool {
         let witness = &cluster.witnesses[&self.p.pid];
@@ -791,7 +825,7 @@ impl Tool<'_> {
             || cluster.guest(self.vmid).migration.holder().is_some()
             || witness.saw_migration;
         // That setting limits the wait for whatever has held a repair up.
-        let may_wait = self.p.time() + PAUSE < witness.begun + self.policy.settings.watcher_grace;
+        let may_wait = self.p.time() < witness.begun + self.policy.settings.watcher_grace;
         is_repairable && !is_used && may_wait && !witness.was_thwarted
     }
 

@@ -66,6 +66,8 @@ const EXPECTED: &[(&str, u64)] = &[
 const COMPARED: &[(&str, u64)] = &[
     ("starts", 1),
     ("failovers", 15),
+    ("starts during a peering", 30),
+    ("holders that pass", 20),
     ("locks of a dead QEMU or boot", 60),
     ("read-only disks in use", 10),
     ("backups of a disk in use", 15),

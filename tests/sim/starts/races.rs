@@ -2,6 +2,7 @@
 //! occurs.
 
 use super::cluster::Cluster;
+use super::invariants::time_to_close;
 use super::scenario::{Event, FIRST, Fact, GuestPlan, ImagePlan, OUTSIDER, Scenario};
 use super::{Counts, HORIZON, add, events};
 use crate::chance::seconds;
@@ -14,6 +15,7 @@ use std::time::Duration;
 pub const DEVICE_OF_MIGRATION: &str =
     "surveys between the map and the open of an incoming migration";
 pub const OWNER_BEFORE_MAP: &str = "locks that got a silent owner while the hook waited to map";
+pub const DEVICE_STAYS_OPEN: &str = "refusals for a device that stays open";
 pub const WATCHER_BEHIND_NAT: &str = "running guests whose only watcher was behind the same NAT";
 
 /// Each history is played with so many seeds, which vary only how long each step takes and when a
@@ -118,4 +120,14 @@ fn a_hook_that_is_killed_while_it_waits_for_a_writer_keeps_its_refusal() {
     let writer = Event::Script { host: OUTSIDER, image: 0, lasts: seconds(200), crashes: false };
     let scenario = history(&[false, false], &[(0, writer), (10, Event::Start(FIRST))]);
     play(&Scenario { kills_one_in: 1, ..scenario }, "refusals of a killed hook");
+}
+
+#[test]
+fn a_device_that_stays_open_is_refused_once_its_holder_has_had_its_time() {
+    for is_old_qemu in [false, true] {
+        let lasts = time_to_close(is_old_qemu) + seconds(2);
+        let start = Event::StartBesideHolder { vmid: FIRST, image: 0, is_old_qemu, lasts };
+        let counts = play(&history(&[true, true], &[(0, start)]), DEVICE_STAYS_OPEN);
+        assert_eq!(counts[DEVICE_STAYS_OPEN], SEEDS);
+    }
 }

@@ -211,6 +211,16 @@ pub enum Event {
         is_fenced: bool,
         age: Duration,
     },
+    /// The stopped guest's image is mapped, and the guest is started while a process has the device
+    /// open. That may be the guest's old QEMU. It closes the device so long after the start began.
+    StartBesideHolder {
+        vmid: u32,
+        image: ImageId,
+        is_old_qemu: bool,
+        lasts: Duration,
+    },
+    /// An OSD returns, and all watches that Ceph still lists are timed anew.
+    Peering,
 }
 
 /// The only thing that tells a clone from its original.
@@ -272,7 +282,7 @@ fn draw_settings(rng: &mut Rng) -> GuestSettings {
     if rng.bool() {
         return GuestSettings::default();
     }
-    GuestSettings {
+    let drawn = GuestSettings {
         deadline: seconds(pick(rng, &[120, 10, 25, 60, 200])),
         check_deadline: seconds(pick(rng, &[30, 10, 60])),
         command_timeout: seconds(pick(rng, &[60, 15])),
@@ -281,7 +291,8 @@ fn draw_settings(rng: &mut Rng) -> GuestSettings {
         watcher_grace: seconds(pick(rng, &[40, 0, 10, 90])),
         map: rng.u32(0..4) > 0,
         ..GuestSettings::default()
-    }
+    };
+    GuestSettings { watcher_grace_of_ha: drawn.watcher_grace, ..drawn }
 }
 
 impl Scenario {
