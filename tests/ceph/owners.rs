@@ -212,19 +212,21 @@ fn an_owner_is_found_alive_on_a_node_where_rados_is_slow() {
     }
 }
 
-/// The stand-in for `rados` never answers, so a search that waits for it uses up the deadline. All
-/// guests wait for the repair at boot, which searches as the hook does.
+/// The stand-in for `rados` never answers, so a search that waits for it holds up the start.
 #[test]
 fn the_search_for_a_librbd_owner_does_not_wait_for_images_that_it_has_not_locked() {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
     node.image(&format!("rbd/vm-{}-disk-0", new_vmid()), DEFAULT);
+    // The hook needs the lock to rebuild this object map, so it does not leave the lock to QEMU.
+    node.lab.rbd(&["feature", "disable", &spec, "object-map", "fast-diff"]);
+    node.lab.rbd(&["feature", "enable", &spec, "object-map", "fast-diff"]);
     let dead_owner = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/dead_owner.py");
     let image = spec.strip_prefix("rbd/").unwrap();
     succeed(Command::new("/usr/bin/python3").args([dead_owner, &node.lab.conf(), "qemu", image]));
     node.write("/etc/rbd-preflight/config.yaml", PATIENT);
     executable(&node.path("/bin/rados"), "#!/bin/sh\nexec sleep 3600\n");
-    node.append(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), "onboot: 1\n");
-    let ran = node.run(["repair", "--all", "--onboot", "--yes", "--deadline", "120"]);
+    let ran = node.run(["hook", &vmid.to_string(), "pre-start"]);
+    assert!(ran.code == 0 && ran.took < HANG, "{ran:?}");
     // A search that had failed would have left the lock alone.
     assert_eq!(node.lab.rbd_json(&["lock", "ls", &spec]), json!([]), "{ran:?}");
 }
