@@ -63,11 +63,13 @@
 //! the hook gets its work done, so a slow node has `check_deadline` to ask Ceph, and `deadline` in
 //! all.
 
+use crate::diagnose::finding::Finding;
+use crate::diagnose::mapping::has_old_process;
 use crate::diagnose::rebuild_budget;
 use crate::diagnose::start_verdict::WaitReason;
 use crate::facts::boot::Starter;
 use crate::facts::pve::guest::Guest;
-use crate::facts::survey::Survey;
+use crate::plan::assessment::GuestReport;
 use crate::plan::urgency::Urgency;
 use crate::rbd::action::{Action, ActionReport};
 use crate::settings::GuestSettings;
@@ -96,6 +98,11 @@ pub const SERVICE_RESTART: Duration = Duration::from_secs(10);
 const SHORTEST_CHANGE: Duration = Duration::from_secs(1);
 /// The time limit for one manually requested object map rebuild. Terabytes take minutes.
 const LONGEST_REBUILD: Duration = Duration::from_secs(3600);
+/// How long a start waits for the guest's last process to exit. Proxmox VE waits as long for its
+/// scope (`PVE::Systemd::wait_for_unit_removed`).
+const OLD_PROCESS_WAIT: Duration = Duration::from_secs(20);
+/// How long it waits for any other process to close a disk's device.
+const HOLDER_WAIT: Duration = Duration::from_secs(10);
 /// The number of checks if the only problem is a failed read.
 const READINGS: u32 = 3;
 
@@ -104,23 +111,27 @@ const READINGS: u32 = 3;
 pub fn longest_wait(
     reason: WaitReason,
     checks: u32,
-    survey: &Survey,
+    report: &GuestReport,
     settings: &GuestSettings,
 ) -> Duration {
-    let seconds = Duration::from_secs;
     match reason {
         WaitReason::Answer => settings.deadline,
-        WaitReason::Watcher if survey.node.client_evidence.is_start_by_ha => {
+        WaitReason::Watcher if report.survey.node.client_evidence.is_start_by_ha => {
             settings.watcher_grace_of_ha
+        }
+        // An unmap has to wait for the device's holder, whose time no setting shortens.
+        WaitReason::Repair if report.findings.iter().any(Finding::is_held_briefly) => {
+            let holder =
+                if has_old_process(&report.survey) { OLD_PROCESS_WAIT } else { HOLDER_WAIT };
+            settings.watcher_grace.max(holder)
         }
         // Ceph drops the watch of a dead client within 30 s.
         WaitReason::Watcher | WaitReason::Repair => settings.watcher_grace,
-        // Proxmox VE waits as long for its scope (`PVE::Systemd::wait_for_unit_removed`).
-        WaitReason::OldProcess => seconds(20),
-        WaitReason::Holder => seconds(10),
+        WaitReason::OldProcess => OLD_PROCESS_WAIT,
+        WaitReason::Holder => HOLDER_WAIT,
         // Time for all tries, and the pauses between them.
         WaitReason::Reading if checks < READINGS => {
-            settings.connect_timeout * READINGS + seconds(4)
+            settings.connect_timeout * READINGS + Duration::from_secs(4)
         }
         WaitReason::Reading => Duration::ZERO,
     }

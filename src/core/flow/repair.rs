@@ -599,7 +599,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             }
             _ => (now, now),
         };
-        let limit = since + longest_wait(reason, checks, &report.survey, &self.policy.settings);
+        let limit = since + longest_wait(reason, checks, report, &self.policy.settings);
         let deadline = self.deadlines.end_of_wait(reason);
         // A wait ends with a check at its limit. At the run's deadline there is no time for one.
         let check_at = limit.clamp(now, now + pause);

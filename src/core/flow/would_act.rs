@@ -96,7 +96,7 @@ fn first_step(report: &GuestReport, policy: &Policy, can_defer: bool) -> FirstSt
         return FirstStep::Defer;
     }
     let refuses = start_verdict.exit_of_hook(policy) != Exit::Ready;
-    let has_time = |reason: &WaitReason| !longest_wait(*reason, 1, survey, settings).is_zero();
+    let has_time = |reason: &WaitReason| !longest_wait(*reason, 1, report, settings).is_zero();
     match start_verdict.wait_reason(survey).filter(has_time) {
         Some(reason) => FirstStep::Wait { reason, then_refuses: refuses },
         None if refuses => FirstStep::Refuse,

@@ -52,6 +52,18 @@ fn a_reading_that_has_itself_waited_past_the_limit_is_not_repeated() {
 }
 
 #[test]
+fn a_short_grace_does_not_shorten_the_time_of_a_holder() {
+    for (guest, grace, expected) in [(None, 0, 10), (Some(516), 0, 20), (None, 40, 40)] {
+        let mut policy = before_start();
+        policy.settings.watcher_grace = seconds(grace);
+        // The hook then also waits for the unmap to become possible.
+        let mut survey = held_by(guest);
+        image(&mut survey, KRBD).lock = unread();
+        assert_eq!(refused_after(survey, &policy), seconds(expected));
+    }
+}
+
+#[test]
 fn no_check_begins_at_the_hooks_deadline() {
     let mut policy = before_start();
     policy.settings.deadline = seconds(10);
