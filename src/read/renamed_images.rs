@@ -2,6 +2,7 @@
 //! after the same guest, and no guest config references them. Runs only if an image is missing.
 
 use crate::base::reading::Failure;
+use crate::diagnose::image::may_be_the_disk;
 use crate::facts::ceph::image::{ImageReading, Namesake};
 use crate::facts::pve::guest::Role;
 use crate::facts::pve::volume::owner;
@@ -31,7 +32,10 @@ pub fn add_renamed_images(root: &Root, surveys: &mut [Survey], limit: Duration) 
                 .entry(place.clone())
                 .or_insert_with(|| find_image_names(&place, left()).unwrap_or_default());
             let alike = names.iter().filter(|(name, _)| {
-                is_alike(&missing, name) && !named.contains(name) && Instant::now() < until
+                is_alike(&missing, name)
+                    && may_be_the_disk(survey.guest.vmid, &missing, name)
+                    && !named.contains(name)
+                    && Instant::now() < until
             });
             let namesakes = alike.take(MAX_NAMESAKES).map(|(name, id)| Namesake {
                 image: name.clone(),

@@ -471,6 +471,18 @@ fn a_closed_port_is_named_and_a_missing_route_is_not_blamed_on_the_monitor() {
     wait_for("remedy", "There is no route to 10.77.0.1:6789: check whether that host is on");
 }
 
+#[test]
+fn a_node_without_a_route_is_told_to_ask_another_node() {
+    let behind = Behind::a_link(&["0"]);
+    let mut route = Command::new("ip");
+    succeed(&mut behind.link.within(route.args(["route", "del", "10.77.0.0/24"])));
+    let report = behind.check().to_string();
+    assert!(report.contains("Run `ceph -s` on another node"), "{report}");
+    assert!(!report.contains("may be slow"), "{report}");
+    let lab = &behind.node.lab;
+    assert!(succeed(link::beside_ceph(lab, &lab.command("ceph")).arg("-s")).contains("quorum"));
+}
+
 /// The client does not appear in the node's /proc, as if it ran on a neighboring node.
 #[test]
 fn a_client_behind_the_same_nat_is_not_taken_for_one_that_has_exited() {

@@ -91,6 +91,9 @@ cases:
   - name: image-missing-with-others-of-the-guest
     finds: image-missing
     survey: { disks: { scsi1: { reading: image_missing, namesakes: [ { image: vm-516-disk-3, unused: true }, { image: vm-516-disk-4, unused: false } ] } } }
+  - name: image-missing-with-several-that-may-be-it
+    finds: image-missing
+    survey: { disks: { scsi1: { reading: image_missing, namesakes: [ { image: old-vm-516-disk-1, unused: true }, { image: copy-of-vm-516-disk-1, unused: true } ] } } }
   - name: image-missing-of-cloud-init
     finds: image-missing
     survey: { disks: { scsi1: { key: ide2, role: cloudinit, cdrom: true, before_hook: true, volid: "ceph-krbd:vm-516-cloudinit", image: vm-516-cloudinit, reading: image_missing } } }
@@ -181,6 +184,32 @@ cases:
             hosts: [ { name: 10.0.0.11, protocol: any, found: { at: [10.0.0.11] } } ]
             knocks: [ { address: "10.0.0.11:3300", asked: v2, answer: silence } ]
         ceph-krbd: { connection: { mon_host: 10.0.0.11 }, way: *one-monitor }
+  - name: cluster-unreachable-since-its-monitors-have-moved
+    finds: cluster-unreachable
+    survey:
+      clusters: { "0": *no-answer }
+      storages:
+        ceph-vm: &moved-monitors
+          section: { monhost: 10.0.0.21 10.0.0.22 }
+          connection: { mon_host: "10.0.0.21,10.0.0.22" }
+          way:
+            conf: { known: { path: /etc/pve/ceph.conf } }
+            named: { by: "monhost", text: "10.0.0.21,10.0.0.22" }
+            knocks:
+              - { address: "10.0.0.21:3300", asked: v2, answer: { failed: { what: connect, errno: 113, message: No route to host } } }
+              - { address: "10.0.0.22:3300", asked: v2, answer: { failed: { what: connect, errno: 111, message: Connection refused } } }
+        ceph-krbd: *moved-monitors
+  - name: cluster-not-asked-in-time-without-a-route
+    finds: cluster-not-asked
+    survey:
+      clusters: { "0": { known: null, unknown: { origin: late, what: connect to Ceph as client.admin, message: no answer reached this node in time } } }
+      storages:
+        ceph-vm: &without-a-route
+          way:
+            conf: { known: { path: /etc/pve/ceph.conf } }
+            named: { by: "/etc/pve/ceph.conf, line 4", text: 10.0.0.21 }
+            knocks: [ { address: "10.0.0.21:3300", asked: v2, answer: { failed: { what: connect, errno: 101, message: Network is unreachable } } } ]
+        ceph-krbd: *without-a-route
   - name: cluster-unreachable-from-outside-its-network
     finds: cluster-unreachable
     survey:
@@ -902,6 +931,11 @@ cases:
     survey:
       node: { running: { known: true }, kernel: { mappings: { known: [*mapping] } }, qemu: { known: { status: running } } }
       disks: { scsi1: { linked_device: rbd0, unwatched_for: 25 } }
+  - name: disk-dead-and-locked-by-another-node
+    finds: disk-dead
+    survey:
+      node: { running: { known: true }, kernel: { mappings: { known: [*mapping] } }, qemu: { known: { status: running } } }
+      disks: { scsi0: { unwatched_for: 25 }, scsi1: { linked_device: rbd0, unwatched_for: 25, reading: { found: { lock: *lock } } } }
   - name: disk-dead-for-a-moment
     finds: disk-dead
     survey:
@@ -1885,7 +1919,7 @@ cases:
     survey:
       clusters: { "0": { known: { <<: *refused-groups, header_placements: [], inactive_pools: { known: [] }, health: { known: { status: HEALTH_WARN, checks: [ [TOO_MANY_PGS, "too many PGs per OSD (17 > max 12)"] ] } } } } }
       disks:
-        scsi0: { storage: ceph-krbd, reading: { found: null, unknown: { origin: late, what: open and read vms/vm-516-disk-0, message: it took too long; this node may be slow } } }
+        scsi0: { storage: ceph-krbd, reading: { found: null, unknown: { origin: late, what: open and read vms/vm-516-disk-0, message: no answer reached this node in time } } }
         scsi1: *no-answer-of-image
   - name: placement-groups-inactive-since-the-osds-refuse-more-while-the-images-can-be-read
     finds: placement-groups-inactive

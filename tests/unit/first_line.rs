@@ -180,6 +180,121 @@ fn the_disks_of_a_failed_import_are_half_copied() {
     assert!(text.contains("half copied") && text.contains("import it again"), "{text}");
 }
 
+fn assert_in_order(text: &str, first: &str, then: &str) {
+    let places = text.find(first).zip(text.find(then));
+    assert!(places.is_some_and(|(first, then)| first < then), "{first}, {then}: {text}");
+}
+
+#[test]
+fn a_lock_that_has_stayed_does_not_prove_that_the_copy_failed() {
+    let mut survey = survey_of("guest-locked-by-an-import");
+    for (lock, evidence, step) in [
+        ("import", "restore-drive jobs finished successfully", "import it again"),
+        ("create", "restore-drive jobs finished successfully", "restore over"),
+        ("clone", "task's log", "destroy"),
+    ] {
+        survey["guest"]["lock"] = json!(lock);
+        assert_in_order(&check(&survey, &[]), evidence, step);
+    }
+}
+
+#[test]
+fn a_harmless_explanation_comes_before_advice_to_stop_or_delete() {
+    for (case, harmless, step) in [
+        ("disk-dead-and-written-without-a-lock", "still be reconnecting", "shut the guest down"),
+        ("lock-owner-alive", "still be reconnecting", "shut down the guests"),
+        ("process-stuck", "Check again", "reboot the node"),
+        ("guest-on-other-node-that-is-cut-off", "rejoin by itself", "switch it off"),
+        ("config-line-dropped-of-a-snapshot-that-is-half-deleted", "wait for", "delete the"),
+    ] {
+        assert_in_order(&told(case), harmless, step);
+    }
+}
+
+#[test]
+fn qemu_is_given_time_to_reconnect_unless_more_than_an_outage_is_known() {
+    const WAIT: &str = "Wait until Ceph has been reachable for five minutes";
+    const HERE: &str = "10.0.0.11:0/7";
+    let free = survey_of("disk-dead-without-a-watch");
+    let locked_by = |address: &str| {
+        let owner = json!({ "client": "client.7", "cookie": "auto 7", "address": address });
+        let mut survey = free.clone();
+        survey["disks"][0]["reading"]["found"]["lock"] =
+            json!({ "known": { "tag": "internal", "exclusive": true, "lockers": [owner] } });
+        survey
+    };
+    let with_status = |status: &str| {
+        let mut survey = free.clone();
+        survey["node"]["qemu"] = json!({ "known": { "status": status } });
+        survey
+    };
+    let fenced = |mut survey: Value| {
+        survey["clusters"][0]["known"]["blocklist"] =
+            json!({ "known": [{ "address": HERE, "until": "later", "range": false }] });
+        survey
+    };
+    let mut recorded = free.clone();
+    let image = &mut recorded["disks"][0]["reading"]["found"];
+    image["marks"] = json!({ "known": { "client":
+        { "image": image["id"], "node": "pve1", "boot": "b", "client": 7, "address": HERE } } });
+
+    for survey in [&free, &locked_by(HERE), &with_status("running"), &recorded] {
+        let text = check(survey, &[]);
+        assert_in_order(&text, WAIT, "shut the guest down");
+        assert!(text.contains("refused: scsi0") && !text.contains("without a lock"), "{text}");
+    }
+    for survey in [
+        locked_by("10.0.0.12:0/7"),
+        fenced(locked_by(HERE)),
+        fenced(recorded),
+        with_status("paused"),
+        with_status("io-error"),
+        survey_of("disk-dead-of-a-qemu-that-a-signal-has-stopped"),
+        survey_of("disk-dead-beside-one-without-a-watch"),
+        survey_of("disk-dead-and-locked-by-another-node"),
+    ] {
+        let text = check(&survey, &[]);
+        assert!(text.contains("[disk-dead]") && !text.contains("five minutes"), "{text}");
+    }
+}
+
+#[test]
+fn a_node_that_is_cut_off_speaks_only_for_itself() {
+    for case in
+        ["monitors-too-few", "cluster-unreachable", "cluster-not-asked-in-time-without-a-route"]
+    {
+        let text = told(case);
+        assert!(first_line(case).contains("does not answer this node"), "{text}");
+        assert_in_order(&text, "to do:  Run `ceph -s` on another node", "link and its route");
+    }
+}
+
+#[test]
+fn monitors_may_have_moved_away_from_the_addresses_in_monhost() {
+    let text = told("cluster-unreachable-since-its-monitors-have-moved");
+    assert_in_order(&text, "compare the storage's `monhost`", "`ceph mon dump`");
+    assert!(!text.contains("ceph -m"), "no command may ask the old addresses: {text}");
+    assert!(!told("monitors-too-few").contains("monhost"));
+}
+
+#[test]
+fn the_images_of_others_are_not_offered_for_a_missing_one() {
+    for (missing, other) in [
+        ("vm-9999-pvc-a", "vm-9999-pvc-b"),
+        ("vm-9999-pvc-a", "vm-9999-pvc-ab"),
+        ("vm-516-pvc-a", "vm-516-pvc-b"),
+        ("vm-200-disk-1", "vm-200-disk-10"),
+    ] {
+        let mut survey = survey_of("image-missing-of-a-kubernetes-volume");
+        survey["disks"][0]["image"] = json!(missing);
+        let ordinary = check(&survey, &[]);
+        assert!(ordinary.contains(&format!("no image vms/{missing}")), "{ordinary}");
+        survey["disks"][0]["namesakes"] = json!([{ "image": other, "unused": true }]);
+        assert_eq!(check(&survey, &[]), ordinary);
+    }
+    assert!(!told("image-missing-with-several-that-may-be-it").contains("rescan"));
+}
+
 #[test]
 fn no_name_reaches_the_terminal_with_its_control_characters() {
     let name = "vms\u{1b}[31m\u{1b}]0;title\u{7}";

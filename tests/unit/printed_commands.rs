@@ -264,7 +264,7 @@ fn every_command_about_an_external_cluster_names_its_monitors() {
             let named = named.filter(|it| it.starts_with("ceph ")).map(str::to_owned);
             for line in calls.map(|call| call.join(" ")).chain(named) {
                 let begins = |all: &[&str]| all.iter().any(|it| line.starts_with(it));
-                let is_for_there = begins(&["ceph mon dump", "ceph daemon"])
+                let is_for_there = begins(&["ceph mon dump", "ceph daemon", "ceph -s"])
                     && remedy.text.contains("on one of that cluster's nodes");
                 if begins(&["ceph ", "rbd ", "rados "]) && !begins(&["rbd unmap", "ceph fs"]) {
                     assert!(line.contains(MONITOR) || is_for_there, "{}: {line}", case.name);

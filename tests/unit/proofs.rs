@@ -432,6 +432,15 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("MonitorNotListening", Nowhere(BY_SYSTEMD)),
     ("GroupsStayActivating", Nowhere(ONLY_SHOWS)),
     ("InUsePerhapsWritten", Nowhere(ONLY_SHOWS)),
+    (
+        "WaitForReconnect",
+        Test("ceph/rescue/outage", "a_guest_is_given_time_to_reconnect_after_dropped_packets"),
+    ),
+    (
+        "AskAnotherNode",
+        Test("ceph/rescue/outage", "a_guest_is_given_time_to_reconnect_after_dropped_packets"),
+    ),
+    ("CompareMonhost", Nowhere(ONLY_SHOWS)),
     ("MonitorWithoutRoute", Nowhere(ONLY_SHOWS)),
     ("MonitorOutOfReach", Nowhere(ONLY_SHOWS)),
     ("MonitorHangs", Nowhere(ONLY_SHOWS)),

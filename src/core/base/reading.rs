@@ -190,7 +190,7 @@ impl Failure {
 
     /// Creates the failure for a request that was still unanswered at our own deadline.
     pub fn late(what: impl Into<String>) -> Self {
-        Self::new(what, "it took too long; this node may be slow").on(Origin::Late)
+        Self::new(what, "no answer reached this node in time").on(Origin::Late)
     }
 
     /// Whether the other side answered with one of these errnos.

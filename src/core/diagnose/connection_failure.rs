@@ -77,14 +77,25 @@ impl Attempt<'_> {
             Origin::Own => Some(self.not_asked(self.failure)),
             // librados can overrun its own timeout: it reconnects up to ten times if a monitor
             // accepts it and then advertises addresses other than the one it dialed.
-            Origin::Late => {
-                let seen =
-                    self.seen_at_monitors().map(|finding| finding.severity(Severity::Unknown));
-                Some(seen.unwrap_or_else(|| {
-                    Finding::new(Code::ClusterNotAsked, self.unreachable().detail)
-                }))
-            }
+            Origin::Late => Some(self.late()),
             Origin::Outside | Origin::Conf | Origin::Keyring => None,
+        }
+    }
+
+    /// This tool's deadline has passed before Ceph's own. That stops no start, whatever the probes
+    /// show.
+    fn late(&self) -> Finding {
+        if let Some(finding) = self.seen_at_monitors() {
+            return finding.severity(Severity::Unknown);
+        }
+        let finding = Finding::new(Code::ClusterNotAsked, self.unreachable().detail);
+        let probes = self.probes();
+        let reaches_none = probes.iter().all(|it| matches!(it.answer, ProbeAnswer::Failed(_)));
+        match what_to_check(probes.iter(), self.daemons()) {
+            Some(advice) if reaches_none => {
+                finding.told_as(Variant::NoMonitorReachedInTime { advice })
+            }
+            _ => finding,
         }
     }
 
@@ -233,7 +244,8 @@ impl Attempt<'_> {
             let network =
                 self.reachability.and_then(|reachability| reachability.network_without_us.clone());
             if let Some(network) = network {
-                return Some(finding.told_as(Variant::NoAddressInNetwork { network }));
+                let advice = Advice::AskAnotherNode.text();
+                return Some(finding.told_as(Variant::NoAddressInNetwork { network, advice }));
             }
             let Some(advice) = what_to_check(self.probes().iter(), self.daemons()) else {
                 return Some(finding.fixed_by(RemedyKind::Wait));
@@ -408,6 +420,8 @@ fn what_to_check<'a>(
             ProbeAnswer::Ceph(_) | ProbeAnswer::Other => {}
         }
     }
+    let may_be_cut_off = !unrouted.is_empty() || !dropped.is_empty();
+    let may_have_moved = may_be_cut_off || !refused.is_empty();
     let of = |probes: Vec<&MonProbe>| (!probes.is_empty()).then(|| addresses(&probes));
     let advice = [
         of(refused).map(|addresses| daemons.start_monitors(addresses)),
@@ -415,7 +429,14 @@ fn what_to_check<'a>(
         of(dropped).map(|addresses| Advice::MonitorOutOfReach { addresses }),
         of(hanging).map(|addresses| Advice::MonitorHangs { addresses }),
     ];
-    let texts: Vec<String> = advice.iter().flatten().map(Advice::text).collect();
+    let mut texts: Vec<String> = advice.iter().flatten().map(Advice::text).collect();
+    if may_be_cut_off {
+        texts.insert(0, Advice::AskAnotherNode.text());
+    }
+    // Proxmox VE keeps the list of its own monitors up to date.
+    if may_have_moved && daemons == DaemonManagement::External {
+        texts.push(Advice::CompareMonhost.text());
+    }
     (!texts.is_empty()).then(|| texts.join(". "))
 }
 

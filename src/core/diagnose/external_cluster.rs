@@ -73,7 +73,8 @@ impl<'a> ClusterRoute<'a> {
             return (Vec::new(), None);
         };
         // `daemon` asks no monitor, and `mon dump` is advised to correct the monitors' addresses.
-        if is_one_of(&["daemon "]) || !self.is_reached && is_one_of(&["mon dump"]) {
+        // `-s` is advised to see the cluster from elsewhere.
+        if is_one_of(&["daemon "]) || !self.is_reached && is_one_of(&["mon dump", "-s"]) {
             return (Vec::new(), Some(Advice::RunInExternalCluster));
         }
         // `auth get-key` is advised to replace the storage's keyring.

@@ -6,6 +6,7 @@ use crate::base::command::Command;
 use crate::base::dates;
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::daemons::DaemonManagement;
+use crate::diagnose::disk_role::is_kubernetes_volume;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::second_writer::why_not_written;
 use crate::diagnose::silent_osds::SilentImage;
@@ -24,6 +25,7 @@ use crate::facts::lock_owner::{self, LockOwnerLiveness};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::connection::rbd_arguments;
 use crate::facts::pve::guest::{Guest, RbdDriver, Role};
+use crate::facts::pve::volume::owner;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, Target};
 use crate::rbd::features::Features;
@@ -490,7 +492,10 @@ fn or_elsewhere(mut finding: Finding, disk: &DiskFacts) -> Finding {
 fn missing(survey: &Survey, disk: &DiskFacts, spec: &str) -> Finding {
     let finding = Finding::new(Code::ImageMissing, format!("no image {spec}"));
     let name = disk.disk.image.as_deref().unwrap_or_default();
-    let namesakes = &disk.namesakes;
+    let vmid = survey.guest.vmid;
+    // A survey that an earlier release has saved may list other guests' images too.
+    let mut namesakes = disk.namesakes.clone();
+    namesakes.retain(|other| may_be_the_disk(vmid, name, &other.image));
     if namesakes.is_empty() {
         return finding;
     }
@@ -503,6 +508,10 @@ fn missing(survey: &Survey, disk: &DiskFacts, spec: &str) -> Finding {
     let (Some(candidate), None, Some(storage)) =
         (renamed.next(), renamed.next(), survey.storage_of(disk))
     else {
+        // A rescan adds only the images that are named after the guest.
+        if namesakes.iter().any(|other| owner(&other.image) != Some(vmid)) {
+            return finding.told_as(Variant::SeveralPerhapsRenamed);
+        }
         let rescan = match survey.guest.kind {
             Kind::Qemu => "qm disk rescan",
             Kind::Lxc => "pct rescan",
@@ -513,7 +522,13 @@ fn missing(survey: &Survey, disk: &DiskFacts, spec: &str) -> Finding {
         return finding.told_as(Variant::RenamedImageInUse);
     }
     let rename = command("rbd", storage, "rename", &[&candidate.image, name]);
-    finding.told_as(Variant::ImageRenamed).steps(survey.guest.vmid, [rename])
+    finding.told_as(Variant::ImageRenamed).steps(vmid, [rename])
+}
+
+/// Whether the image `other` may be the disk that the config of guest `vmid` calls `missing`. A
+/// Kubernetes volume is in no config while no pod uses it, and has another application's data.
+pub fn may_be_the_disk(vmid: u32, missing: &str, other: &str) -> bool {
+    !is_kubernetes_volume(other) && (owner(other) == Some(vmid) || is_renamed(missing, other))
 }
 
 /// A command line for an administrator on this node, for a storage.

@@ -8,10 +8,12 @@ use crate::diagnose::paused::{
     RescueObstacle, entries, fenced_owner, is_being_backed_up, is_efi_by_librbd, is_open_in_guest,
     rescue_obstacle,
 };
+use crate::diagnose::reconnecting::may_reconnect;
 use crate::facts::krbd::Mapping;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::facts::survey::Survey;
-use crate::rbd::findings::{Code, Variant};
+use crate::rbd::findings::{Advice, Code, Variant};
 
 /// The disk of a guest that runs here, if it is dead or QEMU does not have it.
 pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
@@ -57,6 +59,14 @@ fn without_a_watch(image: &ImageCase, mapped: &[Mapping]) -> Variant {
     // librbd runs inside QEMU, whereas the kernel renews its watches without it.
     if let Some(pid) = image.survey.node.stopped_qemu.filter(|_| mapped.is_empty()) {
         return Variant::QemuStopped { pid: pid.to_string() };
+    }
+    if may_reconnect(image.survey) {
+        return match image.disk.disk.access {
+            RbdDriver::Librbd => {
+                Variant::QemuPerhapsReconnecting { advice: Advice::WaitForReconnect.text() }
+            }
+            RbdDriver::Krbd => Variant::KernelPerhapsReconnecting,
+        };
     }
     let qemu = image.survey.node.qemu.as_ref().and_then(Reading::known);
     match (mapped.is_empty(), qemu.is_some_and(QemuFacts::is_paused_by_error)) {

@@ -431,6 +431,21 @@ fn a_running_guest_whose_client_has_lost_the_image_needs_a_restart() {
     assert_eq!(refusal(&case).unwrap().instead, Instead::Restart);
 }
 
+/// The TPM's state is always mapped, so many VMs lose both kinds of watch in an outage.
+#[test]
+fn a_running_guest_whose_qemu_may_reconnect_is_told_to_wait() {
+    let mut case = Case::new();
+    let instead = |case: &Case| {
+        unlocked(&serde_json::from_value(case.survey.clone()).unwrap()).unwrap().instead
+    };
+    case.survey["node"]["qemu"] = json!({ "known": { "status": "running" } });
+    case.survey["disks"][0]["unwatched_for"] = json!(10);
+    case.survey["disks"][1]["unwatched_for"] = json!(10);
+    assert_eq!(instead(&case), Instead::Restart, "its kernel client is fenced");
+    case.survey["clusters"][0]["known"]["blocklist"] = json!({ "known": [] });
+    assert_eq!(instead(&case), Instead::Wait);
+}
+
 const OPEN: &str = "open vms/vm-516-disk-0 with a new client for scsi0";
 
 #[test]

@@ -78,6 +78,7 @@ fn refused(vmid: u32, refusal: &RescueRefusal) -> anyhow::Error {
         Instead::Suspend => {
             Advice::SuspendFirst { command: rechecked(&source, [format!("qm suspend {vmid}")]) }
         }
+        Instead::Wait => Advice::WaitForReconnect,
         Instead::Again => Advice::RescueAgain,
         Instead::LeaveBackup => Advice::LeaveBackupRunning,
     };

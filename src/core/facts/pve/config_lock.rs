@@ -44,19 +44,31 @@ fn meaning(lock: &str) -> Option<(&'static str, UnlockCaveat)> {
         ),
         "create" => (
             "The guest is being created or restored: its disks are incomplete until that has \
-                finished",
+                finished. The task's log shows whether all disks were copied; after a live \
+                restore, it then says \"restore-drive jobs finished successfully\"",
             UnlockCaveat::Then(
-                "Then restore the backup over the guest once more before you start it",
+                "Only if the disks are incomplete, repeat that task before you start the guest. A \
+                    restore over the guest discards what it has written since",
             ),
         ),
+        // The lock is removed last, so it stays if anything fails after the copy
+        // (`PVE::QemuServer::live_import_from_files`).
         "import" => (
-            "The VM is being imported while it runs, or that has failed: its disks are only half \
-                copied until the import has finished",
-            UnlockCaveat::Then("Then destroy this VM without starting it, and import it again"),
+            "A live import sets this lock, and can leave it behind even after it has finished. It \
+                has finished if the log of the task that created the VM says \"restore-drive jobs \
+                finished successfully\"; until then, the disks are only half copied",
+            UnlockCaveat::Then(
+                "If the import has finished, the VM can then be started. Otherwise do not start \
+                    it, and import it again under a new VMID. Keep this VM until you are sure that \
+                    you need nothing that it has written",
+            ),
         ),
         "clone" => (
             "The guest is being cloned: its disks are incomplete until that has finished",
-            UnlockCaveat::Then("Then destroy the clone, and clone again"),
+            UnlockCaveat::Then(
+                "If the task's log shows that not all disks were copied, clone the source again, \
+                    and then destroy this incomplete clone",
+            ),
         ),
         "suspending" => (
             "The guest is being suspended to disk, or that was interrupted: its memory may be \

@@ -22,6 +22,7 @@ use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::diagnose::mapping::is_own_process;
 use crate::diagnose::paused::is_open_in_guest;
 use crate::diagnose::paused::rescue_until;
+use crate::diagnose::reconnecting::may_reconnect;
 use crate::diagnose::safety::{allow_guest, allow_storage};
 use crate::diagnose::stale_object_map::{MapUnread, flags_before_resume};
 use crate::diagnose::unmapping::unmap;
@@ -107,6 +108,8 @@ pub enum Instead {
     Migrate,
     /// The guest has seen errors, or may remember its disks wrongly: it must be restarted.
     Restart,
+    /// Its clients may still reconnect after a network outage.
+    Wait,
     /// It has to be paused first.
     Suspend,
     /// Retry once the obstacle has cleared or been fixed.
@@ -236,15 +239,29 @@ pub fn steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
     Ok(steps)
 }
 
-/// Why a guest for which [`steps`] finds nothing to do needs a restart all the same; `None` if it
-/// does not. `survey` has all of Ceph's answers anew.
+/// Why a guest for which [`steps`] finds nothing to do may need a restart all the same; `None` if
+/// it does not. `survey` has all of Ceph's answers anew.
 pub fn unlocked(survey: &Survey) -> Option<RescueRefusal> {
     let is_lost = |disk: &&DiskFacts| {
         disk.unwatched_for.found().is_some_and(|seconds| *seconds >= LOST_AFTER)
     };
     let is_disk = |disk: &&DiskFacts| disk.disk.is_open_while_running() && !disk.disk.cdrom;
-    let disk = survey.disks.iter().filter(is_disk).find(is_lost)?;
-    Some(RescueRefusal::of(disk, LOST, Instead::Restart))
+    let lost: Vec<&DiskFacts> = survey.disks.iter().filter(is_disk).filter(is_lost).collect();
+    let first = lost.first()?;
+    if !may_reconnect(survey) {
+        return Some(RescueRefusal::of(first, LOST, Instead::Restart));
+    }
+    if let Some(disk) = lost.iter().find(|disk| disk.disk.access == RbdDriver::Librbd) {
+        return Some(RescueRefusal::of(
+            disk,
+            "QEMU has lost its watch on the image",
+            Instead::Wait,
+        ));
+    }
+    let why = "its client has lost its watch on the image. If this node was cut off from Ceph in \
+        the last five minutes, wait that long and run this command again. Otherwise the guest \
+        writes without a lock, and others may have written since";
+    Some(RescueRefusal::of(first, why, Instead::Restart))
 }
 
 /// Returns the steps that get a paused guest running again.

@@ -110,6 +110,13 @@ advice! {
     CheckSlowMonitors Anytime
         "Check whether the monitors keep their quorum (`ceph daemon mon.ID mon_status` on a \
             monitor's node), and whether their disks are slow";
+    // A node that is cut off sees the same as one whose cluster is down.
+    AskAnotherNode Anytime
+        "Run `ceph -s` on another node. If Ceph answers there, check this node's link and its \
+            route to Ceph's network (`ip -br link`, `ip route`)";
+    CompareMonhost Anytime
+        "The monitors may also have moved: compare the storage's `monhost` with the addresses \
+            that `ceph mon dump` lists";
     // By the result of connecting to a monitor's address.
     MonitorNotListening { addresses } Anytime
         "Connections to {addresses} are refused: start the monitor there (`systemctl reset-failed \
@@ -292,6 +299,12 @@ advice! {
         "map it again";
     MapAgainWithOwnClient Anytime
         "map it again, with a kernel client of its own (noshare)";
+    // TCP may wait 120 s at each end before it retransmits.
+    WaitForReconnect Anytime
+        "Wait until Ceph has been reachable for five minutes: after a network outage, QEMU can \
+            take that long to reconnect, and the guest then continues by itself. Only if this is \
+            still reported after that, shut the guest down and start it again; a reboot inside the \
+            guest does not help";
     // For guests that run on a blocklisted kernel client. An hour later they may have recovered.
     RestartOnDeadClient JustChecked
         "Guests that run on the dead client cannot write. Run `rbd-preflight check VMID` for \

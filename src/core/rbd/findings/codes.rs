@@ -202,9 +202,11 @@ codes! { findings {
         Anytime
         "correct the volume's name in the guest's config";
     ClusterUnreachable "cluster-unreachable" Blocker/Unknown {AwaitsCluster MayAnswerLater}
-        "the Ceph cluster does not answer; Proxmox VE would wait for it indefinitely"
+        "the Ceph cluster does not answer this node; Proxmox VE would wait for it indefinitely"
         Anytime
-        "check the monitors, the OSDs and the network, then try again";
+        "Run `ceph -s` on another node. If Ceph answers there, check this node's link and its \
+            route to Ceph's network. Otherwise check the monitors, the OSDs and the network \
+            between them";
     ClusterAuthFailed "cluster-auth-failed" Blocker/Warning
         "the Ceph cluster refuses the storage's user or key"
         Anytime
@@ -276,11 +278,11 @@ codes! { findings {
             6789. `ceph mon dump` shows the monitors' addresses";
     MonitorsTooFew "monitors-too-few" Blocker/Unknown {AwaitsCluster MayAnswerLater}
         was ClusterUnreachable
-        "too few of the cluster's monitors answer: without a majority, the cluster does not serve \
-            any client"
+        "the Ceph cluster does not answer this node, which reaches too few of its monitors"
         Anytime
-        "Start the missing monitors, or repair the network to them; `check` shows the error for \
-            each monitor, and the commands that start it";
+        "Run `ceph -s` on another node. If Ceph answers there, check this node's link and its \
+            route to Ceph's network. Otherwise start the missing monitors; `check` shows the error \
+            for each monitor, and the commands that start it";
     OsdsSilent "osds-silent" Blocker {AwaitsCluster MayAnswerLater}
         was ClusterUnreachable
         "the cluster's monitors answer, but some or all of its OSDs do not, so the image cannot \
@@ -479,8 +481,9 @@ codes! { findings {
             images open: breaking the lock would put that client on the OSD blocklist, and its \
             other disks would fail"
         MadeSure
-        "Shut down the guests whose disks that client has open, and unmap what is left. Once the \
-            client is gone, the lock can be broken";
+        "If that client's host has just had a network outage, check again in five minutes: the \
+            client may still be reconnecting. Otherwise shut down the guests whose disks it has \
+            open, and unmap what is left. Once the client is gone, the lock can be broken";
     LockBreakNotPermitted "lock-break-not-permitted" Blocker/Warning {RisksData}
         "the storage's user is not allowed to put the lock's dead owner on the OSD blocklist, so \
             the lock cannot be broken"
@@ -755,7 +758,8 @@ codes! { findings {
         "a process from the VM's last run is stuck in the kernel; until it ends, every start fails \
             with \"timeout waiting on systemd\""
         Anytime
-        "Bring back the storage or device that the process waits for: no signal ends it before \
+        "Check again in a few minutes: the process may only be waiting for a slow storage. If it \
+            stays, bring back the storage or device that it waits for: no signal ends it before \
             that. If that is not possible, move the other guests away and reboot the node";
     ShareOffline "share-offline" Blocker/Warning
         was HookscriptMissing CicustomMissing IsoMissing VolumeMissing
@@ -826,8 +830,8 @@ codes! { findings {
             dead, and so is every new mapping that shares it"
         "no running guest's disk is mapped through the dead client any more"
         "run `rbd-preflight check VMID` for each affected guest, and shut down those whose disks \
-            are still dead. For as long as the client is dead, start guests only with \
-            `rbd-preflight start VMID`";
+            are still dead and cannot be rescued. For as long as the client is dead, start guests \
+            only with `rbd-preflight start VMID`";
     NodeFenced "node-fenced" Blocker
         "75450f8880684268a1e42b80c27a22d8"
         "node is cut off from Ceph"
@@ -849,15 +853,18 @@ codes! { findings {
         "Ceph no longer lists this node as a user of a running guest's image, so another client \
             may take the image's lock"
         "Ceph lists this node as a user again, or the image is no longer used here"
-        "if `rbd-preflight check VMID` still reports the disk, make sure that the guest runs \
-            nowhere else, then shut it down and start it again";
+        "`rbd-preflight check VMID` says whether the guest may still reconnect, as after a network \
+            outage. If so, wait until Ceph has been reachable for five minutes. Only if `check` \
+            still reports the disk, make sure that the guest runs nowhere else, \
+            then shut it down and start it again";
     ClusterSilent "cluster-silent" Warning
         "5fc66977e3e04753b77cf920c7bdda14"
-        "Ceph does not answer"
-        "a Ceph cluster that holds disks of running guests does not answer: their reads and writes \
-            may hang"
+        "Ceph does not answer this node"
+        "a Ceph cluster that holds disks of running guests does not answer this node: their reads \
+            and writes may hang"
         "the cluster answers again, or no guest that runs here has a disk in it"
-        "check the monitors, the OSDs and the network to them, with `ceph -s` on a monitor's node";
+        "run `ceph -s` on another node of that cluster. If Ceph is healthy there, check this \
+            node's link and its route to Ceph's network. Otherwise check the monitors and the OSDs";
     PveUnreadable "pve-unreadable" Warning
         "2304179d285b48138f91ada052e8330a"
         "Proxmox VE's files cannot be read"

@@ -127,6 +127,10 @@ variants! {
             summary "the image no longer has the name that the guest's config uses"
             remedy "Find out who uses the image (`rbd status`). Once nobody does, rename it back \
                 to the name in the guest's config (`rbd rename`)";
+        SeveralPerhapsRenamed MadeSure
+            remedy "Find out whether one of these images is the disk under a new name (`rbd info`, \
+                `rbd status`). If so, rename it back once nobody uses it (`rbd rename`). Otherwise \
+                restore the disk from a backup";
         OtherImagesOfGuest { rescan } Anytime
             remedy "Check whether one of these images is the disk: `{rescan}` adds them to the \
                 guest as unused disks, which you can attach. Otherwise restore the disk from a \
@@ -145,8 +149,8 @@ variants! {
     ImageShared {
         ImageTwiceInGuest Anytime
             summary "the guest's config has this image twice"
-            remedy "remove one of the two lines from the config, or correct it if it should name \
-                another image; do not delete the disk";
+            remedy "unless that is intended, as for multipath, remove one of the two lines from \
+                the config, or correct it if it should name another image; do not delete the disk";
     }
     ImageOrphaned {
         IdleKubernetesVolume Anytime
@@ -293,6 +297,17 @@ variants! {
         WatchLostJustNow { seconds } Anytime as Warning by Wait
             summary "the guest is running, but nothing on this node watches this disk's image"
             remedy "check again in {seconds} s: a lost watch is normally renewed";
+        QemuPerhapsReconnecting { advice } Anytime as Unsafe
+            summary "the guest is running, but QEMU has lost its watch on this disk's image; it \
+                may still be reconnecting to Ceph"
+            remedy "{advice}";
+        // Unlike librbd, a kernel client whose blocklist entry has expired does harm while it runs.
+        KernelPerhapsReconnecting JustChecked as Unsafe
+            summary "the guest is running, and may write to this disk without a lock: another \
+                client may write to it too, and new snapshots are overwritten"
+            remedy "If this node was cut off from Ceph in the last five minutes, wait that long \
+                and check again: the kernel may still be reconnecting. Otherwise shut the guest \
+                down and start it again; a reboot inside the guest does not help";
         PausedWithoutWatch JustChecked as Unsafe
             summary "the guest is paused, and if resumed would write to this disk without a lock: \
                 another client may write to it too"
@@ -458,7 +473,8 @@ variants! {
         SnapshotUnfinished JustChecked
             summary "a snapshot was not completely created or deleted; Proxmox VE cannot roll back \
                 to it"
-            remedy "delete the snapshot";
+            remedy "If the guest was unlocked by hand while a snapshot task was running, wait for \
+                that task to end. Otherwise delete the snapshot";
         ResourceLineDropped Anytime as Warning
             summary "Proxmox VE ignores a line in the config, and starts the guest without that \
                 device or setting"
@@ -565,8 +581,10 @@ variants! {
                 backup";
         OwnerAwayPerhapsRunning { owner, state } Anytime as Blocker by Manual
             summary "the guest belongs to {owner}, which {state}; it may still run there"
-            remedy "bring {owner} back into the cluster, or switch it off; then run this check \
-                again. Do not move the guest's config before that: the guest would run twice";
+            remedy "After a reboot or a short network outage, wait for {owner} to rejoin by \
+                itself. Otherwise bring {owner} back into the cluster, or switch it off, which \
+                stops all its guests; then run this check again. Do not move the guest's config \
+                before that: the guest would run twice";
     }
     GuestLocked {
         LockedButRepairable Anytime as Note by None
@@ -619,6 +637,10 @@ variants! {
     ClusterNotAsked {
         NeedsRoot Anytime
             remedy "run rbd-preflight as root: only root can read that";
+        NoMonitorReachedInTime { advice } Anytime
+            summary "the Ceph cluster does not answer this node, so the guest's disks could not be \
+                checked"
+            remedy "{advice}";
     }
     KeyringWithoutUser {
         UsernameWithPrefix { short } Anytime
@@ -629,11 +651,11 @@ variants! {
             summary "the kernel timed out while mapping the image, although the cluster's \
                 monitors answer"
             remedy "see `ceph health detail`, and `dmesg` for what the kernel is waiting for";
-        NoAddressInNetwork { network } Anytime by Wait
+        NoAddressInNetwork { network, advice } Anytime by Wait
             summary "this node has no address in Ceph's network, {network}, and does not reach \
                 the cluster"
-            remedy "Compare `ip -br a` with /etc/network/interfaces: an upgrade may have renamed \
-                the network card. Correct the name there, then run `ifreload -a`";
+            remedy "{advice}. Compare `ip -br a` with /etc/network/interfaces: an upgrade may have \
+                renamed the network card. Correct the name there, then run `ifreload -a`";
         MonitorsSilent { advice } Anytime by Wait
             remedy "{advice}";
         OnlyMonitorSilent { advice } Anytime by Wait
@@ -669,8 +691,7 @@ variants! {
     }
     MonitorsTooFew {
         MonitorsMissing { advice } Anytime by Wait
-            remedy "{advice}. The cluster serves clients again once a majority of its monitors \
-                answers";
+            remedy "{advice}. Ceph needs a majority of its monitors to work";
         RejectedByMinority { advice } Anytime by Wait
             remedy "{advice}. The monitor that rejects the key may belong to another cluster, so \
                 keep the keyring. Remove addresses that are no longer this cluster's from \
