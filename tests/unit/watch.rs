@@ -725,11 +725,14 @@ fn a_guest_that_was_rescued_and_paused_again_between_two_looks_is_mailed_again()
         let now = play.at(now);
         told(play.watch.qemus(now, BTreeMap::from([(516, Reading::Known(facts))])))
     };
-    assert_eq!(paused(&mut play, 0, 7), ["guest-paused 516"]);
-    assert!(play.mail(0).is_none() && paused(&mut play, 60, 7).is_empty());
+    assert!(paused(&mut play, 0, 7).is_empty() && play.mail(0).is_none());
+    assert_eq!(paused(&mut play, 2, 7), ["guest-paused 516"]);
+    assert!(paused(&mut play, 60, 7).is_empty());
     assert_eq!(play.mail(60).unwrap(), ["guest-paused 516"]);
-    assert_eq!(paused(&mut play, 90, 8), ["over guest-paused 516", "guest-paused 516"]);
-    assert_eq!((play.mail(90), play.mail(149)), (None, None));
+    assert_eq!(paused(&mut play, 90, 8), ["over guest-paused 516"]);
+    assert_eq!(play.mail(90), None);
+    assert_eq!(paused(&mut play, 92, 8), ["guest-paused 516"]);
+    assert_eq!(play.mail(149), None);
     assert!(paused(&mut play, 150, 8).is_empty());
     assert_eq!(play.mail(150).unwrap(), ["guest-paused 516"]);
     assert_eq!(play.mail(9000), None);
@@ -818,6 +821,70 @@ fn the_mail_for_a_paused_guest_names_the_client_of_its_failed_disk_and_warns_of_
     assert!(mail.contains("when a backup ends, Proxmox VE powers off"), "{mail}");
 }
 
+/// With several disks on the node, it is not this image's turn when the blocklist is read.
+#[test]
+fn the_first_line_about_a_pause_names_a_client_that_is_on_the_blocklist() {
+    let mut play = Play::librbd();
+    play.clusters(30, answer(&[QEMU], &[]));
+    let begun = play.qemu(30, Some("io-error"));
+    assert!(begun[0].trouble.seen.contains(QEMU), "{begun:?}");
+}
+
+/// The client is fenced after the cluster was asked, and before QEMU is.
+#[test]
+fn a_pause_without_a_cause_waits_for_one_recheck() {
+    for (mut play, client) in [(Play::krbd(), KERNEL), (Play::librbd(), QEMU)] {
+        assert_eq!(play.qemu(30, Some("io-error")), []);
+        assert_eq!(play.watch.hurry(), Some(Duration::from_secs(2)));
+        let now = play.at(32);
+        let events = play.watch.clusters(now, vec![answer(&[client], &[])]);
+        let paused = events.iter().find(|event| event.trouble.code == Code::GuestPaused);
+        assert!(paused.unwrap().trouble.seen.contains(client), "{events:?}");
+        assert_eq!(play.qemu(32, Some("io-error")), []);
+    }
+}
+
+#[test]
+fn a_pause_is_reported_after_the_recheck_whatever_that_finds() {
+    for (status, expected) in [
+        (Some("io-error"), &["guest-paused 516"][..]),
+        (None, &["guest-paused 516"]),
+        (Some("running"), &["guest-paused 516", "over guest-paused 516"]),
+    ] {
+        let mut play = Play::librbd();
+        play.qemu(30, Some("io-error"));
+        assert_eq!(told(play.qemu(32, status)), expected);
+        assert_eq!(play.watch.hurry(), None);
+    }
+    // A recheck would take as long as the timeout.
+    let mut play = Play::librbd();
+    play.clusters(30, no_answer());
+    assert_eq!(told(play.qemu(30, Some("io-error"))), ["guest-paused 516"]);
+}
+
+#[test]
+fn the_recheck_finds_a_fenced_client_that_was_never_seen_watching() {
+    const NEW_QEMU: &str = "10.0.0.1:0/4002";
+    let mut play = Play::default();
+    play.node(0, node(&[515, 516].map(|vmid| disk(vmid, RbdDriver::Librbd)), &[]));
+    play.clusters(0, answer(&[], &[(515, &[OWN]), (516, &[QEMU])]));
+    play.qemu(30, Some("io-error"));
+    assert_eq!(play.watch.asks(PLACE)[0].image, image("vm-516-disk-0"));
+    let now = play.at(32);
+    let begun = play.watch.clusters(now, vec![locked_by(NEW_QEMU, &[NEW_QEMU], &[])]);
+    assert!(begun[0].trouble.seen.contains(NEW_QEMU), "{begun:?}");
+}
+
+#[test]
+fn the_alarm_for_a_lost_watch_advises_waiting_before_a_restart() {
+    let mut play = Play::librbd();
+    play.clusters(30, locked_by(QEMU, &[], &[]));
+    let now = play.at(52);
+    let line = report::line(&play.watch.clusters(now, vec![locked_by(QEMU, &[], &[])])[0]);
+    let (before, _) = line.split_once("shut it down").unwrap();
+    assert!(before.contains("wait until Ceph has been reachable for five minutes"), "{line}");
+}
+
 /// Returns the text of the mail about guest 516 that is due at `now`.
 fn mailed_text(play: &mut Play, now: u64) -> String {
     play.watch.note_for_mail(1_000_000 + now);
@@ -833,8 +900,9 @@ fn mailed_text(play: &mut Play, now: u64) -> String {
 
 #[test]
 fn a_mail_knows_a_cause_that_is_seen_after_the_pause_or_has_ended_since() {
-    // QEMU is polled after the cluster, and the client was fenced between the two polls.
+    // Even the recheck does not show the cause.
     let mut play = Play::librbd();
+    play.qemu(28, Some("io-error"));
     let begun = play.qemu(30, Some("io-error"));
     assert!(begun[0].trouble.seen.ends_with("the cause is not known"), "{begun:?}");
     play.watch.note_for_mail(1_000_030);

@@ -41,7 +41,7 @@ pub struct Memory {
     /// What QEMU said of the guests that a failed request has paused.
     pub paused: BTreeMap<u32, QemuFacts>,
     /// Guests that an earlier run of the watcher knew to be paused, until their QEMUs answer.
-    paused_before: BTreeMap<u32, QemuFacts>,
+    pub paused_before: BTreeMap<u32, QemuFacts>,
     /// What may have paused each guest: what is wrong with its disks, or was shortly ago.
     pub causes: BTreeMap<u32, FailureCause>,
     /// When the QEMUs were last asked.

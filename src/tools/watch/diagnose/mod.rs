@@ -40,6 +40,8 @@ const LOST_WATCH_POLL_INTERVAL: Duration = Duration::from_secs(11);
 pub struct Watch {
     memory: Memory,
     told: BTreeMap<TroubleKey, Trouble>,
+    /// The paused guests in `told` whose event waits for the next poll, which may find the cause.
+    held_back: BTreeSet<u32>,
     /// Problems that have ended since the mail state was last updated, even if they have recurred.
     ended: Vec<TroubleKey>,
     /// What was mailed of it.
@@ -97,14 +99,50 @@ impl Watch {
         };
         let anew: Vec<u32> = answers.iter().filter_map(is_anew).collect();
         let mut events = Vec::new();
+        for vmid in std::mem::take(&mut self.held_back) {
+            events.extend(start_of_pause(&self.told, vmid));
+        }
         if !anew.is_empty() {
             // Report every pause, even if the guest resumed and paused again between two polls.
             self.memory.paused.retain(|vmid, _| !anew.contains(vmid));
-            events = self.tell(now);
+            events.extend(self.tell(now));
             self.ended.extend(anew.into_iter().map(TroubleKey::paused));
         }
+        let of_earlier_run: BTreeSet<u32> = self.memory.paused_before.keys().copied().collect();
         self.memory.take_qemus(now, answers);
-        events.extend(self.tell(now));
+        for event in self.tell(now) {
+            let is_new_pause = event.trouble.code == Code::GuestPaused
+                && !event.over
+                && event.trouble.guests.is_disjoint(&of_earlier_run);
+            match event.trouble.guests.first() {
+                Some(vmid) if is_new_pause && self.is_worth_a_recheck(*vmid) => {
+                    self.held_back.insert(*vmid);
+                }
+                _ => events.push(event),
+            }
+        }
+        events
+    }
+
+    /// Whether a quick poll may find why a guest is paused. Its client may have been fenced just
+    /// after the blocklist was read. No poll is quick while a cluster does not answer.
+    fn is_worth_a_recheck(&self, vmid: u32) -> bool {
+        !self.memory.causes.contains_key(&vmid)
+            && self.memory.clusters.values().all(|cluster| cluster.failures == 0)
+    }
+
+    /// Returns the events that were held back, if their pause has a cause now, or is over.
+    fn release_pauses(&mut self, wrong: &BTreeMap<TroubleKey, Trouble>) -> Vec<TroubleEvent> {
+        let mut events = Vec::new();
+        for vmid in std::mem::take(&mut self.held_back) {
+            if !self.memory.paused.contains_key(&vmid) {
+                events.extend(start_of_pause(&self.told, vmid));
+            } else if self.memory.causes.contains_key(&vmid) {
+                events.extend(start_of_pause(wrong, vmid));
+            } else {
+                self.held_back.insert(vmid);
+            }
+        }
         events
     }
 
@@ -181,7 +219,12 @@ impl Watch {
         for disk in self.memory.disks.iter().filter(|disk| disk.cluster == cluster && disk.writes) {
             let tried = self.memory.image(disk).and_then(|image| image.tried);
             let id = self.memory.mapping_of(disk).and_then(|mapping| mapping.image_id.clone());
-            images.insert(&disk.image, (!self.is_suspect(disk), tried, id));
+            if self.held_back.contains(&disk.vmid) {
+                // It has only this poll, so it goes first, like an image that was never queried.
+                images.insert(&disk.image, (false, None, id));
+            } else {
+                images.insert(&disk.image, (!self.is_suspect(disk), tried, id));
+            }
         }
         let mut images: Vec<_> = images.into_iter().collect();
         images.sort_by_key(|(_, (calm, tried, _))| (*calm, *tried));
@@ -193,6 +236,9 @@ impl Watch {
 
     /// Returns the delay until the next poll, if it should come sooner than usual.
     pub fn hurry(&self) -> Option<Duration> {
+        if !self.held_back.is_empty() {
+            return Some(RECHECK_DELAY);
+        }
         let answers = |disk: &&RunningDisk| {
             let cluster = self.memory.clusters.get(&disk.cluster);
             disk.writes && cluster.is_some_and(|cluster| cluster.failures == 0)
@@ -246,15 +292,21 @@ impl Watch {
     fn tell(&mut self, now: Duration) -> Vec<TroubleEvent> {
         let wrong = troubles::now(&self.memory, now);
         self.memory.take_causes(now, troubles::causes(&self.memory, now, &wrong));
+        let mut events = self.release_pauses(&wrong);
         let begun = wrong.iter().filter(|(key, _)| !self.told.contains_key(key));
         let ended = self.told.iter().filter(|(key, _)| !wrong.contains_key(key));
-        let mut events: Vec<TroubleEvent> = ended
-            .map(|(_, trouble)| TroubleEvent { over: true, trouble: trouble.clone() })
-            .collect();
+        events.extend(
+            ended.map(|(_, trouble)| TroubleEvent { over: true, trouble: trouble.clone() }),
+        );
         events.extend(
             begun.map(|(_, trouble)| TroubleEvent { over: false, trouble: trouble.clone() }),
         );
         self.told = wrong;
         trouble::joined(events)
     }
+}
+
+fn start_of_pause(troubles: &BTreeMap<TroubleKey, Trouble>, vmid: u32) -> Option<TroubleEvent> {
+    let trouble = troubles.get(&TroubleKey::paused(vmid))?.clone();
+    Some(TroubleEvent { over: false, trouble })
 }

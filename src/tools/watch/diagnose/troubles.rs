@@ -68,8 +68,10 @@ fn add_report_only(memory: &Memory, trouble: &mut Trouble) {
 /// equals, that is one of a disk whose request has failed.
 pub fn causes(memory: &Memory, now: Duration, wrong: &Wrong) -> BTreeMap<u32, FailureCause> {
     let mut causes: BTreeMap<u32, FailureCause> = BTreeMap::new();
+    let fenced = Vec::from_iter(memory.disks.iter().filter_map(|it| fenced_and_paused(memory, it)));
     for code in [Code::DiskDead, Code::ClusterSilent, Code::IoErrors] {
-        let mut troubles = Vec::from_iter(wrong.values().filter(|trouble| trouble.code == code));
+        let mut troubles = Vec::from_iter(wrong.values().chain(&fenced));
+        troubles.retain(|trouble| trouble.code == code);
         troubles.sort_by_key(|trouble| !is_of_failed_disk(memory, trouble));
         for trouble in troubles {
             for vmid in &trouble.guests {
@@ -78,6 +80,18 @@ pub fn causes(memory: &Memory, now: Duration, wrong: &Wrong) -> BTreeMap<u32, Fa
         }
     }
     causes
+}
+
+/// Describes a paused guest's librbd disk whose client is on the blocklist. That explains the pause
+/// before a query of the image confirms that the disk is dead.
+fn fenced_and_paused(memory: &Memory, disk: &RunningDisk) -> Option<Trouble> {
+    if disk.access != RbdDriver::Librbd || !memory.paused.contains_key(&disk.vmid) {
+        return None;
+    }
+    let image = memory.image(disk)?;
+    let address = image.fenced_owner.as_ref().or(image.watched_by.as_ref())?;
+    let entry = entry_of(address, &memory.clusters.get(&disk.cluster)?.blocklist)?;
+    Some(dead_librbd_disk(memory, disk, address, &entry.until))
 }
 
 fn is_of_failed_disk(memory: &Memory, trouble: &Trouble) -> bool {
@@ -291,15 +305,18 @@ fn dead_disk(memory: &Memory, disk: &RunningDisk, wrong: &mut Wrong) {
             wrong.insert(TroubleKey::disk(Code::UnlockedWrites, disk), trouble);
         }
     } else if let Some((address, until)) = dead_process(memory, disk) {
-        let seen = format!("QEMU's client {address}, put on the OSD blocklist until {until}");
-        let fsid = memory.clusters.get(&disk.cluster).and_then(|cluster| cluster.fsid.clone());
-        let trouble = Trouble {
-            fsid,
-            client: Some(address.to_owned()),
-            errno: Some(ESHUTDOWN),
-            ..Trouble::new(Code::DiskDead, seen).of_disk(disk)
-        };
-        wrong.insert(key, trouble);
+        wrong.insert(key, dead_librbd_disk(memory, disk, address, until));
+    }
+}
+
+fn dead_librbd_disk(memory: &Memory, disk: &RunningDisk, address: &str, until: &str) -> Trouble {
+    let seen = format!("QEMU's client {address}, put on the OSD blocklist until {until}");
+    let fsid = memory.clusters.get(&disk.cluster).and_then(|cluster| cluster.fsid.clone());
+    Trouble {
+        fsid,
+        client: Some(address.to_owned()),
+        errno: Some(ESHUTDOWN),
+        ..Trouble::new(Code::DiskDead, seen).of_disk(disk)
     }
 }
 
