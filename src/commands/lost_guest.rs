@@ -3,6 +3,7 @@
 use crate::base::command::Command;
 use crate::base::dates;
 use crate::base::exit::{Exit, ExitCodeError};
+use crate::diagnose::disk_role::is_kubernetes_volume;
 use crate::facts::pve::volume::owner;
 use crate::rbd::findings::Advice;
 use crate::read::ceph::pool_images::{ConnectedPool, find_image_names, find_trashed};
@@ -45,12 +46,13 @@ pub fn refuse_lost_guest(root: &Root, vmid: u32) -> Result<()> {
 }
 
 /// Whether the image's name marks it as a disk of the guest. A leftover cloud-init image or
-/// snapshot VM state is no reason to recreate a removed guest.
+/// snapshot VM state is no reason to recreate a removed guest. Neither is a Kubernetes volume,
+/// which would be deleted with that guest.
 fn is_disk_of(image: &str, vmid: u32) -> bool {
     let is_other = ["cloudinit", "state-"]
         .iter()
         .any(|other| image.starts_with(&format!("vm-{vmid}-{other}")));
-    owner(image) == Some(vmid) && !is_other
+    owner(image) == Some(vmid) && !is_other && !is_kubernetes_volume(image)
 }
 
 struct TrashedDisk {
@@ -104,6 +106,7 @@ mod tests {
             ("vm-950-data", true),
             ("vm-950-cloudinit", false),
             ("vm-950-state-before-upgrade", false),
+            ("vm-950-pvc-4f2a61c0", false),
             ("vm-9500-disk-0", false),
             ("backup-of-vm-950-disk-0", false),
         ] {

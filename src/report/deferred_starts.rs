@@ -206,6 +206,6 @@ mod tests {
         let missing = "1 of 3 monitors answer, but 10.0.0.12:3300 does not";
         assert_eq!(reason(&Finding::new(Code::MonitorsTooFew, detail)), missing);
         let silent = reason(&Finding::new(Code::ClusterUnreachable, detail));
-        assert_eq!(silent, "the Ceph cluster does not answer");
+        assert_eq!(silent, "the Ceph cluster does not answer this node");
     }
 }
