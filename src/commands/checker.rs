@@ -6,6 +6,7 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::survey::{BeyondDisks, ModeOff, Survey};
 use crate::node::files::NodeFiles;
 use crate::plan::assessment::{GuestReport, assess};
+use crate::read::client_evidence::{librbd_cookies, unowned};
 use crate::read::pve::active_tasks::TasksBeforeSurvey;
 use crate::read::pve::node::{GuestFile, guests_of_node};
 use crate::read::pve::storage;
@@ -41,6 +42,7 @@ impl<'a> Checker<'a> {
             guest.node == node.name && node.running == Reading::Known(false) && !guest.template;
         if is_to_start && (self.despite_mode || policy.settings.mode != Mode::Off) {
             survey.node.beyond_disks = self.beyond_disks(guest).unwrap_or_default();
+            self.add_unowned_cookies(&mut survey);
         }
         tasks.add_running_tasks(self.root, &mut survey);
         if self.despite_mode {
@@ -59,6 +61,16 @@ impl<'a> Checker<'a> {
         let (resources, files) = self.node.get_or_init(read_node).as_ref()?;
         let file = files.iter().find(|file| file.vmid == guest.vmid)?;
         Some(resources.for_check(guest, file, self.files.task_logs()))
+    }
+
+    /// Finds the watches that the QEMU of a failed start may have left. Their location does not
+    /// show that, because it stays vague if any daemon of the node has librados loaded.
+    fn add_unowned_cookies(&self, survey: &mut Survey) {
+        let cookies = librbd_cookies(survey);
+        let Some(start) = &mut survey.node.beyond_disks.failed_start else { return };
+        if start.is_recent() && !cookies.is_empty() {
+            start.unowned_cookies = unowned(self.root, &cookies).unwrap_or_default();
+        }
     }
 
     /// Returns each `mode: off` that applies to the guest or its disks, with its file and line.

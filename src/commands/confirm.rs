@@ -12,12 +12,21 @@ use std::time::{Duration, Instant};
 
 /// Shows the plan and asks for confirmation, unless `yes` is set. Fails if there is no terminal.
 pub fn confirm(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
+    ask_to_continue(yes, "Use --yes to go ahead, or --dry-run to see the commands", show)
+}
+
+/// The same for `start`, which has no dry run.
+pub fn confirm_start(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
+    ask_to_continue(yes, "Use --yes to go ahead", show)
+}
+
+/// `hint` says what to do without a terminal.
+fn ask_to_continue(yes: bool, hint: &str, show: impl FnOnce() -> String) -> Result<()> {
     if yes {
         return Ok(());
     }
     if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
-        let why = "nothing was changed: there is no terminal to ask on. Use --yes to go ahead, or \
-            --dry-run to see the commands";
+        let why = format!("nothing was changed: there is no terminal to ask on. {hint}");
         return Err(ExitCodeError::error(Exit::Usage, why));
     }
     eprint!("{}", readable(format_args!("{}Continue? [y/N] ", show())));

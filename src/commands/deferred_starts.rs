@@ -7,7 +7,7 @@ use crate::base::reading::error_text;
 use crate::change::deferred_starts::end_bulk_start;
 use crate::change::{ha_hand_back, session};
 use crate::commands::cli::Start as Options;
-use crate::commands::confirm::{await_quorum, confirm};
+use crate::commands::confirm::{await_quorum, confirm_start};
 use crate::commands::{history, say};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::flow::deferred_starts::service::{Service, ServiceEnd};
@@ -106,7 +106,7 @@ fn choose_guests(files: &NodeFiles, now: Duration, yes: bool) -> Result<Vec<u32>
         outln!("There are no guests to start.");
         return Ok(chosen);
     }
-    confirm(yes, || {
+    confirm_start(yes, || {
         let guests = chosen.iter().filter_map(|vmid| session::guest(&files.root, *vmid).ok());
         let names: String = guests.map(|guest| format!("  {}\n", title(&guest))).collect();
         format!("These guests will be started, each as soon as Ceph serves its disks:\n{names}")

@@ -9,7 +9,7 @@ use crate::change::session::GuestSession;
 use crate::change::start_guest::start_guest;
 use crate::change::{ha_hand_back, own_maps};
 use crate::commands::cli::Start;
-use crate::commands::confirm::confirm;
+use crate::commands::confirm::confirm_start;
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::snippet::calls_program;
 use crate::commands::{allow_and_run, deferred_starts, guests, print_meanwhile, say, stderr_width};
@@ -128,7 +128,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         let why = text::first_reason(&first);
         tell(options, &format!("{title}: {why}. {caveat} The hook decides after it."));
     }
-    confirm(options.yes, || question(&session, &first, options.tries))?;
+    confirm_start(options.yes, || question(&session, &first, options.tries))?;
     let session = session.with_trigger(Trigger::Start { reset: false });
     let world = RealGuest::new(&session, |event: RunEvent<'_>| {
         text::event(event).iter().for_each(|line| tell(options, line));

@@ -40,9 +40,13 @@ pub fn unknown_to_0_1_0(root: &Root) -> Vec<UnknownSetting> {
 /// `section` is the key above these entries. Each guest's or storage's own is `guest` or `storage`.
 fn unknown_in(section: &str, entries: &Node) -> Vec<UnknownSetting> {
     let mut unknown = Vec::new();
+    let mut has_guests = false;
     for (key, value) in entries.entries().unwrap_or_default() {
         let (name, text) = (key.text(), value.text());
         let entry = |written, plain| UnknownSetting { written, line: key.line, plain };
+        if name == "guests" && std::mem::replace(&mut has_guests, true) {
+            unknown.push(entry("guests: … guests: …".to_owned(), None));
+        }
         let time = TIMES.iter().find(|(time, ..)| *time == name && name != "late_start");
         let is_boolean = ["true", "false"].contains(&value.word().as_str());
         let mut has_section = |section| {

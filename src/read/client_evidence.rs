@@ -5,6 +5,7 @@ use crate::base::reading::Failure;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::GuestClient;
 use crate::facts::client_evidence::{ClientEvidence, QemuProcess, WatchesOfLastStart};
+use crate::facts::last_start::StartNote;
 use crate::facts::process::ProcessIdentity;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
@@ -55,12 +56,15 @@ pub fn add_client_evidence(root: &Root, surveys: &mut [Survey], limit: Duration)
                 evidence.processes.insert(pid, read_process_stat(root, pid).into());
             }
         }
-        let watchers = by_librbd(survey).filter_map(|disk| disk.facts()?.watchers.known());
-        let cookies: Vec<u64> = watchers.flatten().map(|watcher| watcher.cookie).collect();
+        let cookies = librbd_cookies(survey);
         if !cookies.is_empty() {
             match survey.node.running.known() {
                 Some(true) => evidence.qemu = qemu_process(root, survey, &cookies),
-                Some(false) => evidence.failed_start = failed_start(root, survey, &cookies, limit),
+                Some(false) => {
+                    let note = read_start_note(root, survey.guest.vmid);
+                    evidence.failed_start =
+                        note.and_then(|it| failed_start(root, survey, it, limit));
+                }
                 None => {}
             }
         }
@@ -75,6 +79,12 @@ fn may_have_client(facts: &ImageFacts) -> bool {
 
 fn by_librbd(survey: &Survey) -> impl Iterator<Item = &DiskFacts> {
     survey.disks.iter().filter(|disk| disk.disk.access == RbdDriver::Librbd)
+}
+
+/// Returns the cookies of all watches on the images that QEMU opens itself.
+pub fn librbd_cookies(survey: &Survey) -> Vec<u64> {
+    let watchers = by_librbd(survey).filter_map(|disk| disk.facts()?.watchers.known());
+    watchers.flatten().map(|watcher| watcher.cookie).collect()
 }
 
 /// Identifies the guest's QEMU process. Returns `None` if any detail cannot be read.
@@ -109,19 +119,23 @@ fn is_watched_by_recorded(facts: &ImageFacts, process: &ProcessIdentity) -> bool
     facts.watchers.known().is_some_and(|watchers| watchers.iter().any(|it| record.is(it)))
 }
 
-fn failed_start(
+/// Returns the evidence about the start that has this note, if it failed and may have left a watch.
+pub fn failed_start(
     root: &Root,
     survey: &Survey,
-    cookies: &[u64],
+    note: StartNote,
     limit: Duration,
 ) -> Option<WatchesOfLastStart> {
-    let note = read_start_note(root, survey.guest.vmid)?;
+    let cookies = librbd_cookies(survey);
+    if cookies.is_empty() {
+        return None;
+    }
     let failed_at = Tasks::of_this_boot(root).start_failed_at(survey.guest.vmid, note.at)?;
     Some(WatchesOfLastStart {
         note,
         failed_at,
         watch_timeout: shortest_watch_timeout(survey, limit).into(),
-        unowned_cookies: unowned(root, cookies).into(),
+        unowned_cookies: unowned(root, &cookies).into(),
         now: time::since_boot(),
     })
 }

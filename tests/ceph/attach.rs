@@ -592,6 +592,16 @@ fn guests_of_other_nodes_and_without_rbd_disks_are_skipped_with_a_word() {
     assert_eq!(tree.config(518), "scsi0: ceph:vm-518-disk-0\n");
 }
 
+#[test]
+fn detach_counts_only_the_attached_guests_of_other_nodes() {
+    let tree = Tree::new();
+    let detach = || tree.good("rbd-preflight", &["detach", "--all", "--yes"]).stdout;
+    tree.guest("pve2/qemu-server/601", "hookscript: local:snippets/old.sh\n");
+    assert_eq!(detach(), "No guests to change.\n");
+    tree.guest("pve2/lxc/602", &format!("hookscript: {WITH_OLD}\n"));
+    assert!(detach().contains("On other nodes: 1 guest;"), "{}", detach());
+}
+
 /// Those guests may move to this node, and Proxmox VE does not start a guest whose hookscript is
 /// missing.
 #[test]

@@ -9,7 +9,7 @@ use std::net::TcpListener;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const SETTINGS: &str = "/etc/rbd-preflight/config.yaml";
-const QEMU_EXITED: &str = "TASK ERROR: start failed: QEMU exited with code 1\n";
+pub const QEMU_EXITED: &str = "TASK ERROR: start failed: QEMU exited with code 1\n";
 const NO_MEMORY: &str = "kvm: cannot set up guest memory 'pc.ram': Cannot allocate memory";
 
 fn config(vmid: u32) -> String {
@@ -21,7 +21,7 @@ fn now() -> u64 {
 }
 
 /// Writes the log of a task that started `ago` seconds ago.
-fn task(node: &Node, ago: u64, kind: &str, vmid: u32, log: &str) {
+pub fn task(node: &Node, ago: u64, kind: &str, vmid: u32, log: &str) {
     let at = format!("{:08X}", now() - ago);
     let upid = format!("UPID:pve1:0000ABCD:00001234:{at}:{kind}:{vmid}:root@pam:");
     node.write(&format!("/var/log/pve/tasks/{}/{upid}", &at[7..]), log);
@@ -33,7 +33,7 @@ fn runs(node: &Node, vmid: u32) {
 }
 
 /// Returns the first line of `check` without the guest's title, and the exit code.
-fn heading(node: &Node, vmid: u32) -> (String, i32) {
+pub fn heading(node: &Node, vmid: u32) -> (String, i32) {
     let ran = node.run(["check", &vmid.to_string()]);
     let line = ran.stdout.lines().next().unwrap_or_else(|| panic!("{ran:?}"));
     (line.split_once(": ").unwrap().1.to_owned(), ran.code)

@@ -2,9 +2,11 @@
 //! must never be mistaken for one of them. The test node's /proc shows only the processes that are
 //! linked into it, so any other client looks as if it ran on a machine behind the same NAT.
 
+use crate::beyond_disks::{QEMU_EXITED, heading, task};
 use crate::common::guest::{TOOLS, rom};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{HANG, Lab, executable, wait_until};
+use crate::report_mode::forecast;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rbd_preflight::facts::process::ProcessStat;
@@ -233,6 +235,59 @@ fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
     // required to write.
     assert_eq!(blocklist(&node), own);
     drop(target);
+}
+
+#[test]
+fn mode_report_knows_the_watches_of_failed_starts() {
+    let node = Node::on(Lab::own(&["--watch-timeout", "900"]));
+    node.storage("new", "pool rbd; krbd 0");
+    for settings in ["mode: report\n", "storages: {new: report}\n"] {
+        node.write("/etc/pve/rbd-preflight.yaml", settings);
+        let mut vm = Vm::new(&node);
+        vm.add_disk();
+        let vmid = vm.vmid;
+        let disks = format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\nscsi1: new:vm-{vmid}-disk-1\n");
+        node.vm(vmid, &disks);
+        let hook = || forecast(|| node.command(["hook", &vmid.to_string(), "pre-start"]));
+        for failures in 1..=3 {
+            let said = hook();
+            assert!(said.contains("would have done nothing"), "{settings}{said}");
+            assert!(!vm.run_qemu("-device no-such-device"));
+            assert_eq!(vm.clients().len(), failures);
+            assert_eq!(heading(&node, vmid), ("its disks are ready".to_owned(), 0), "{settings}");
+        }
+        let script = open_by_script(&node, &vm.images[1]);
+        assert!(hook().contains("and refused the start"), "{settings}");
+        close(script);
+        assert_eq!(node.lab.rbd(&["image-meta", "list", &vm.images[1]]).matches("rbd-").count(), 0);
+    }
+    assert_eq!((blocklist(&node).len(), node.journal().len()), (0, 0));
+}
+
+#[test]
+fn without_the_hook_the_first_line_has_the_cause_of_the_failed_start() {
+    let node = Node::on(Lab::own(&["--watch-timeout", "900"]));
+    let vm = Vm::new(&node);
+    assert!(!vm.run_qemu("-device no-such-device"));
+    // A real node always has daemons that have librados loaded.
+    let daemon = open_by_script(&node, &Vm::new(&node).images[0]);
+    let cause = "kvm: -device no-such-device: 'no-such-device' is not a valid device model name";
+    task(&node, 1, "qmstart", vm.vmid, &format!("{cause}\n{QEMU_EXITED}"));
+    println!("{}", node.run(["check", &vm.vmid.to_string()]).stdout);
+    let (line, code) = heading(&node, vm.vmid);
+    assert!(line.starts_with("refused: its last start failed ") && line.ends_with(cause), "{line}");
+    assert_eq!(code, 4);
+    close(daemon);
+
+    let assert_client_comes_first = || {
+        let (line, _) = heading(&node, vm.vmid);
+        assert!(line.starts_with("refused: scsi0: another client"), "{line}");
+    };
+    let script = open_by_script(&node, &vm.images[0]);
+    assert_client_comes_first();
+    close(script);
+    let _writer = node.lab.writer(&vm.images[0]);
+    assert_client_comes_first();
 }
 
 /// QEMU has a client for each disk, so the findings of its disks differ in their addresses.

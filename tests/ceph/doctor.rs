@@ -148,6 +148,7 @@ fn settings_that_an_older_node_does_not_understand_are_named() {
     assert_eq!(remedy, "install this release on pve2");
     for (text, named) in [
         ("guests: {516: {shared_disks: [scsi1]}}", "`shared_disks`"),
+        ("guests: {516: {mode: repair}}\nguests: {517: {mode: repair}}", "`guests: … guests: …`"),
         ("storages: {ceph: {mode: report}}", "`mode: report`"),
         ("ignore: [lock-stale, lock-owner-alive]", "`ignore: [lock-owner-alive]`"),
     ] {

@@ -50,7 +50,7 @@ fn goes_on(hook: Command) -> String {
 }
 
 /// Returns the messages of a start for which the machine was fast enough to finish the check.
-fn forecast(hook: impl Fn() -> Command) -> String {
+pub fn forecast(hook: impl Fn() -> Command) -> String {
     let mut said = String::new();
     wait_until("a check that ends in time", Duration::from_secs(300), || {
         said = goes_on(hook());
@@ -257,7 +257,10 @@ const MAP_FAILS: &str = "can't map rbd volume: rbd: sysfs write failed";
 fn advised_line(said: &str) -> (&str, &str) {
     let advice = said.split_once("add the line `").unwrap_or_else(|| panic!("{said}")).1;
     let (line, rest) = advice.split_once("` to ").unwrap();
-    (line, rest.split_whitespace().next().unwrap().trim_end_matches('.'))
+    (
+        line,
+        rest.split_whitespace().find(|word| word.starts_with('/')).unwrap().trim_end_matches('.'),
+    )
 }
 
 /// `tests/kernel/before_hook.rs` follows this advice with a real dead client.
@@ -350,9 +353,24 @@ fn the_line_that_the_commands_print_allows_repairs_for_one_guest() {
         assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{ran:?}");
         assert!(!node.features(&guest.image).contains(&"journaling".to_owned()));
         let said = node.run(["repair", &other.vmid.to_string(), "--yes"]).stdout;
-        let entry = format!("add `{}: {{mode: repair}}` under `guests` in {file}", other.vmid);
-        assert!(said.contains(&entry), "{said}");
+        let line = format!("guests: {{{}: {{mode: repair}}}}", other.vmid);
+        assert_eq!(advised_line(&said), (line.as_str(), file));
         assert_eq!(state(&node.lab, &other.image), before);
+    }
+}
+
+#[test]
+fn the_advice_can_be_followed_for_one_guest_after_another() {
+    let node = reporting(Node::new());
+    for _ in 0..3 {
+        let guest = vm(&node, "ceph-krbd", Some(JOURNALING));
+        let repair = || node.run(["repair", &guest.vmid.to_string(), "--yes"]);
+        let said = repair().stdout;
+        let (line, file) = advised_line(&said);
+        node.append(file, &format!("{line}\n"));
+        let ran = repair();
+        assert!(ran.code == 0 && !format!("{ran:?}").contains(file), "{ran:?}");
+        assert!(!node.features(&guest.image).contains(&"journaling".to_owned()));
     }
 }
 

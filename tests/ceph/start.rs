@@ -39,6 +39,16 @@ fn stop(node: &Node, vmid: u32) {
     std::process::Command::new("kill").args(["-KILL", pid.trim()]).status().unwrap();
 }
 
+#[test]
+fn without_a_terminal_only_options_that_start_has_are_advised() {
+    let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.append(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), "onboot: 1\n");
+    for guests in [vmid.to_string(), "--all --onboot".to_owned()] {
+        let ran = in_shell(&node, &format!("rbd-preflight start {guests}"));
+        assert!(ran.code == 2 && ran.stderr.ends_with("Use --yes to go ahead\n"), "{ran:?}");
+    }
+}
+
 /// `repair … | head -1` repairs every guest, and `start … | head -1` starts it.
 #[test]
 fn a_reader_that_has_gone_aborts_no_work() {

@@ -326,7 +326,7 @@ fn in_mode_report_the_line_that_start_prints_cures_the_incident() {
         let [_, line, to_file, command, _] = advice.split('`').collect::<Vec<_>>()[..] else {
             panic!("{advice}")
         };
-        let file = to_file.split_whitespace().nth(1).unwrap().trim_end_matches('.');
+        let file = to_file.split_whitespace().nth(4).unwrap().trim_end_matches('.');
         assert_eq!(command, start);
         node.must(&format!("echo '{line}' >>{file}"));
 

@@ -330,7 +330,8 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("StartByHand", CURED_IN_MODE_REPORT),
     ("AllowAndRun", CURED_IN_MODE_REPORT),
     ("AllowRepairs", SETTINGS_ARE_EDITED),
-    ("AllowRepairsUnderGuests", SETTINGS_ARE_EDITED),
+    ("AllowRepairsDespiteOff", SETTINGS_ARE_EDITED),
+    ("CorrectSettingsFirst", Nowhere("an administrator edits the file")),
     ("AllowRepairsInSection", SETTINGS_ARE_EDITED),
     ("StartBesideDeadClient", STARTED_BY_THE_TOOL),
     (

@@ -2,7 +2,7 @@
 //! repairs.
 
 use crate::vectors::processor_time;
-use rbd_preflight::rbd::findings::{Advice, Code};
+use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::read::settings::{load_readable_settings, load_settings};
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::repair_setting::RepairSetting;
@@ -578,19 +578,18 @@ fn a_file_beyond_the_limits_is_refused_at_once() {
 }
 
 /// Makes the edit that the advice describes, in the cluster's file or in the node's.
-fn follow(advice: &Advice, files: &mut [String; 2]) {
-    let sentence = advice.text();
-    let quoted = sentence.split('`').nth(1).unwrap();
-    let text = &mut files[usize::from(sentence.ends_with(NODE_FILE))];
-    *text = match advice {
-        Advice::AllowRepairs { .. } => format!("{text}\n{quoted}\n"),
-        Advice::AllowRepairsUnderGuests { .. } => {
-            text.replace("guests:\n", &format!("guests:\n  {quoted}\n"))
-        }
-        _ => text
-            .replace("    mode: check\n", "")
-            .replace("  516:\n", &format!("  516:\n    {quoted}\n")),
-    };
+fn follow(advice: &str, files: &mut [String; 2]) {
+    let quoted = advice.split('`').nth(1).unwrap();
+    let text = &mut files[usize::from(advice.contains(NODE_FILE))];
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    if advice.contains("add the line") {
+        lines.push(quoted.to_owned());
+    } else {
+        let (_, place) = advice.split_once(".yaml:").unwrap_or_else(|| panic!("{advice}"));
+        let number: usize = place.split('.').next().unwrap().parse().unwrap();
+        lines[number - 1] = lines[number - 1].replace("check", quoted);
+    }
+    *text = lines.join("\n");
 }
 
 #[test]
@@ -603,22 +602,63 @@ fn the_advised_edit_allows_repairs_for_one_guest_and_is_no_mistake() {
         ["mode: report", ""],
         ["", "mode: check"],
         ["mode: report\nguests:\n  517:\n    mode: repair\n", ""],
+        ["mode: report\nguests: {517: {mode: repair}}\n", ""],
+        ["mode: report\nguests: {516: {ignore: [image-missing]}}\n", ""],
+        ["mode: report\nguests:\n", ""],
         ["guests:\n  516:\n    mode: check\n", ""],
+        ["mode: check\nguests: {516: {mode: repair}}\nguests: {516: check}", ""],
         ["mode: report\nguests:\n  516:\n    deadline: 5\n", "deadline: 9"],
         ["guests:\n  516:\n    mode: repair\n", "mode: report"],
         ["mode: report", "storages: {b: check}"],
         ["mode: report", "storages: {b: repair}"],
+        ["mode: report", "storages: {b: off}"],
     ] {
         let mut files = files.map(str::to_owned);
         let before = parse(&files);
-        follow(&RepairSetting::of(&before, 516, &storages).advice(516), &mut files);
+        let guests = [516, 520, 521];
+        for vmid in guests {
+            let advice = RepairSetting::of(&parse(&files), vmid, &storages).advice(vmid);
+            follow(&advice.text(), &mut files);
+            assert_eq!(parse(&files).problems(), [], "{files:?}");
+            // The guide has this line for a guest of HA.
+            files[0] += &format!("\nguests: {{{vmid}: {{ignore: [kernel-too-old]}}}}\n");
+        }
         let after = parse(&files);
         assert_eq!(after.problems(), [], "{files:?}");
-        for storage in storages.map(Some) {
-            assert_eq!(after.mode_of(516, storage), Mode::Repair, "{files:?}");
-            assert_eq!(after.mode_of(518, storage), before.mode_of(518, storage), "{files:?}");
+        for storage in storages {
+            for vmid in guests {
+                let disk = after.for_guest(vmid, storages).disk(storage).clone();
+                assert_eq!(disk.mode, Mode::Repair, "{files:?}");
+                assert!(disk.ignore.contains(&Code::KernelTooOld), "{files:?}");
+            }
+            for other in [517, 518] {
+                let [was, is] = [&before, &after].map(|it| it.mode_of(other, Some(storage)));
+                assert_eq!(was, is, "{files:?}");
+            }
         }
     }
+}
+
+fn advice_to_allow_repairs(text: &str) -> String {
+    let settings = Settings::parse([(CLUSTER_FILE, text)]);
+    RepairSetting::of(&settings, 516, &["a", "b", "b"]).advice(516).text()
+}
+
+#[test]
+fn the_advised_edit_names_a_storage_whose_off_it_overrides() {
+    for mode in ["mode: report", "guests: {516: report}"] {
+        let advice = advice_to_allow_repairs(&format!("{mode}\nstorages: {{b: off, c: off}}"));
+        assert!(advice.contains("overrides `mode: off` for its disks on b, so"), "{advice}");
+        let advice = advice_to_allow_repairs(&format!("{mode}\nstorages: {{c: off}}"));
+        assert!(!advice.contains("overrides"), "{advice}");
+    }
+}
+
+#[test]
+fn the_advised_edit_of_an_invalid_file_is_to_correct_it() {
+    let text = "mode: report\nguests: {517: {mode: repair}}\n  516: {mode: repair}\n";
+    let expected = format!("To allow repairs, first correct the mistake in {CLUSTER_FILE}:3");
+    assert_eq!(advice_to_allow_repairs(text), expected);
 }
 
 /// Returns postinst with its paths moved into the current directory.

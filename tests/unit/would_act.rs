@@ -143,3 +143,14 @@ fn for_every_golden_case_it_agrees_with_mode_repair() {
     }
     assert_eq!(kinds.len(), 5, "every kind of step has a case");
 }
+
+#[test]
+fn a_start_is_deferred_for_the_image_and_not_for_osds_that_accept_connections() {
+    let name = "osds-silent-since-they-restarted-under-noup-and-nodown";
+    let case = cases().into_iter().find(|case| case.name == name).unwrap();
+    let survey = case.survey(&base());
+    let policy = case.policy(&survey);
+    let state = disk_state(&WouldAct::of(survey, &policy, true).report);
+    let DiskState::Away(reason) = state else { panic!("{state:?}") };
+    assert!(reason.starts_with("the image does not answer"), "{reason}");
+}

@@ -22,6 +22,7 @@ use crate::commands::cli::Hook;
 use crate::commands::hook::ending::{Ending, Fallback};
 use crate::facts::pve::guest::Guest;
 use crate::flow::deadlines::PMXCFS_WAIT;
+use crate::journal::last_start::read_start_note;
 use crate::rbd::findings::Code;
 use crate::read::pve::load::{PinnedConfig, load_pinned};
 use crate::read::pve::node::find_guest;
@@ -143,7 +144,11 @@ fn check_before_start(
     session.policy.starter = starter(&session.root, vmid, std::os::unix::process::parent_id());
     session.policy.ignore_once = ignored_once(vmid);
     let report_only = would_act::session_of(&session, settings);
+    let mut start = would_act::StartSoFar { begun, replaced_note: None };
     if session.policy.settings.mode.acts() {
+        if report_only.is_some() {
+            start.replaced_note = read_start_note(&session.root, vmid);
+        }
         let exit = {
             let _lock = container_lock::hold_for_start(&session);
             match pre_start::decide_on_start(&session, begun, ending) {
@@ -158,7 +163,7 @@ fn check_before_start(
         begun = since_boot();
     }
     if let Some(report_only) = report_only {
-        would_act::tell_before_start(report_only, begun, ending);
+        would_act::tell_before_start(report_only, start, begun, ending);
     }
     Exit::Ready
 }

@@ -1,14 +1,16 @@
 //! The hook's work for disks with `mode: report`, before a start and after a stop: checks them
-//! once, and says what it would have done ([`crate::flow::would_act`]). It changes nothing, and a
+//! once, and says what it would have done ([`crate::flow::would_act`]). It changes no disk, and a
 //! start always goes on.
 
 use crate::base::reading::error_text;
+use crate::change::last_start::add_to_start_note;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::{Ending, Fallback};
 use crate::commands::hook::messages::{
     described, log_would_act, say, say_unwrapped, tell_would_act_unknown,
 };
 use crate::diagnose::finding::Finding;
+use crate::facts::last_start::StartNote;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{WOULD_ACT, WOULD_ACT_ANSWER};
@@ -16,6 +18,7 @@ use crate::flow::would_act::{FirstStep, WouldAct, WouldActAfterStop};
 use crate::journal::deferred_starts::service_runs;
 use crate::rbd::action::Action;
 use crate::rbd::findings::{Advice, Severity};
+use crate::read::client_evidence::failed_start;
 use crate::read::krbd::dead_client;
 use crate::report::text;
 use crate::settings::{Mode, Settings};
@@ -34,13 +37,31 @@ pub fn session_of(whole: &GuestSession, settings: &Settings) -> Option<GuestSess
     Some(session.with_trigger(policy.trigger.clone()))
 }
 
+/// What has happened in a start before its disks with `mode: report` are checked.
+pub struct StartSoFar {
+    /// When the hook began, since the boot.
+    pub begun: Duration,
+    /// The note of the previous start, if the check of the other disks may have replaced it.
+    pub replaced_note: Option<StartNote>,
+}
+
 /// Checks the disks and prints what the hook would do, within [`WOULD_ACT`] of `begun`.
-pub fn tell_before_start(mut session: GuestSession, begun: Duration, ending: &Ending) {
+pub fn tell_before_start(
+    mut session: GuestSession,
+    start: StartSoFar,
+    begun: Duration,
+    ending: &Ending,
+) {
     // The other disks have let the start through, and nothing may refuse it from here on.
     ending.set_fallback(Fallback::Report);
     let policy = session.policy.clone();
     match survey_once(&mut session, begun, ending) {
-        Ok((survey, limit)) => {
+        Ok((mut survey, limit)) => {
+            if let Some(note) = start.replaced_note {
+                survey.node.client_evidence.failed_start =
+                    failed_start(&session.root, &survey, note, limit);
+            }
+            add_to_start_note(&session.root, &survey, start.begun);
             let would_act = WouldAct::of(survey, &policy, service_runs(&session.root));
             tell_step(&would_act, limit, since_boot() - begun);
         }

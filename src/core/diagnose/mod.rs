@@ -130,6 +130,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     maps_without_hook::offer_maps(survey, policy, &mut findings);
 
     causes::mark_consequences(survey, &mut findings);
+    watch_of_failed_start::mark_likely_leftovers(survey, &mut findings);
 
     // Fit the advice to the guest's situation.
     for finding in &mut findings {

@@ -181,8 +181,10 @@ impl SilentImage<'_> {
         }
         let has_osds = self.placement().is_some_and(|placement| !placement.osds.is_empty());
         if has_osds && self.silent_in_group().is_some() {
-            let mut finding =
-                self.finding("each OSD of the image's placement group accepts connections");
+            let mut finding = self.finding(
+                "the image does not answer, although each OSD of its placement group accepts \
+                    connections",
+            );
             let others = described_probes(self.silent_anywhere());
             if !others.is_empty() {
                 finding.detail += &format!("; outside that group: {}", others.join("; "));

@@ -23,7 +23,7 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
 }
 
 fn failed_start(start: &FailedStartTask) -> Finding {
-    let FailedStartTask { age, error, cause, log, config_changed } = start;
+    let FailedStartTask { age, error, cause, log, config_changed, .. } = start;
     let mut evidence = Vec::from_iter(cause.as_ref().map(|_| error.clone()));
     evidence.push(format!("the task log is {log}"));
     evidence.extend(config_changed.then(|| "the guest's config has changed since".to_owned()));

@@ -13,15 +13,21 @@
 //! - That start failed at most `osd_client_watch_timeout` ago, according to its task log. Without
 //!   a task log, the time counts from when the start was let through.
 //! - Its cookie lies in the memory of no process on this node.
+//!
+//! If no hook has noted the start, the watch counts as another client's. `check` then still names
+//! the failed start as its likely cause.
 
 use crate::base::reading::Reading;
-use crate::facts::client_evidence::WatchesOfLastStart;
+use crate::diagnose::disk_of;
+use crate::diagnose::finding::Finding;
+use crate::facts::ceph::image::ImageFacts;
 use crate::facts::last_start::{EarlierWatch, StartNote};
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
+use crate::rbd::findings::Code;
 use crate::rbd::lock::Watcher;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -46,10 +52,8 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
     let facts = disk.facts()?;
     let start = node.client_evidence.failed_start.as_ref()?;
     let is_stopped_here = survey.guest.node == node.name && node.running == Reading::Known(false);
-    // A client needs the lock to write.
-    let has_no_writer =
-        facts.features.contains(Features::EXCLUSIVE_LOCK) && facts.lock.known()?.lockers.is_empty();
-    if !is_stopped_here || !has_no_writer || !has_no_process(survey, start, watch) {
+    let unowned = start.unowned_cookies.known()?;
+    if !is_stopped_here || !has_no_writer(facts) || !has_no_process(survey, unowned, watch) {
         return None;
     }
     let before_start = start.note.images.get(&image_key(survey, disk)?)?;
@@ -64,7 +68,7 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
                 .known()?
                 .iter()
                 .filter(|other| earlier_watch(before_start, other).is_none())
-                .filter(|other| has_no_process(survey, start, other));
+                .filter(|other| has_no_process(survey, unowned, other));
             // QEMU opens an image once, so one of two new watches is another client's.
             if new_watches.count() != 1 {
                 return None;
@@ -80,13 +84,51 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
     Some(failed_at)
 }
 
+/// Names the failed start as the cause where its QEMU is probably the other client. This changes
+/// only the words of a report, and never its verdict.
+pub(super) fn mark_likely_leftovers(survey: &Survey, findings: &mut [Finding]) {
+    for finding in findings.iter_mut().filter(|it| it.code == Code::InUseElsewhere) {
+        if disk_of(survey, finding).is_some_and(|disk| has_only_likely_leftovers(survey, disk)) {
+            finding.caused_by = Some(Code::LastStartFailed);
+            finding.detail +=
+                "; it is probably the QEMU of the failed start, which Ceph drops after about 30 s";
+        }
+    }
+}
+
+fn has_only_likely_leftovers(survey: &Survey, disk: &DiskFacts) -> bool {
+    let Some(start) = &survey.node.beyond_disks.failed_start else { return false };
+    let Some(facts) = disk.facts() else { return false };
+    let Some(watches) = facts.watchers.known() else { return false };
+    if !start.is_recent() || !has_no_writer(facts) || watches.is_empty() {
+        return false;
+    }
+    watches.iter().all(|watch| {
+        has_no_process(survey, &start.unowned_cookies, watch)
+            && !was_unexplained_before_start(survey, disk, watch)
+    })
+}
+
+/// Whether the start's note has this watch, and does not put it down to the start before.
+fn was_unexplained_before_start(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> bool {
+    let Some(start) = &survey.node.client_evidence.failed_start else { return false };
+    let before_start = image_key(survey, disk).and_then(|key| start.note.images.get(&key));
+    let earlier = before_start.and_then(|watches| earlier_watch(watches, watch));
+    earlier.is_some_and(|earlier| earlier.left_at.is_none())
+}
+
+/// Whether a client needs the image's lock to write, and none holds it.
+fn has_no_writer(facts: &ImageFacts) -> bool {
+    facts.features.contains(Features::EXCLUSIVE_LOCK)
+        && facts.lock.known().is_some_and(|lock| lock.lockers.is_empty())
+}
+
 /// Whether a watch is known to come from a librbd client of this node whose process is gone.
-fn has_no_process(survey: &Survey, start: &WatchesOfLastStart, watch: &Watcher) -> bool {
+fn has_no_process(survey: &Survey, unowned_cookies: &BTreeSet<u64>, watch: &Watcher) -> bool {
     // Without the list of mappings, the watch could be the kernel's.
     if survey.node.kernel.mappings.known().is_none() {
         return false;
     }
-    let Some(unowned_cookies) = start.unowned_cookies.known() else { return false };
     survey.node.has_own_client(&watch.address)
         && !survey.is_own_kernel_client(&watch.address)
         && USER_SPACE.contains(&watch.cookie)
@@ -131,12 +173,10 @@ pub fn start_note(survey: &Survey, at: Duration) -> StartNote {
 mod tests {
     use super::*;
     use crate::diagnose::diagnose;
-    use crate::diagnose::finding::Finding;
     use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
     use crate::facts::client_evidence::WatchesOfLastStart;
     use crate::plan::earlier_reasons::EarlierReasons;
     use crate::plan::order::plan;
-    use crate::rbd::findings::Code;
     use crate::samples::sample_survey;
     use crate::settings::Settings;
     use crate::settings::policy::Policy;
@@ -261,6 +301,42 @@ mod tests {
             let mut survey = after_failure();
             change(&mut survey);
             assert!(is_in_use(&survey), "{what}");
+        }
+    }
+
+    #[test]
+    fn without_a_note_the_failed_start_is_only_named_if_nothing_speaks_against_it() {
+        fn task(survey: &mut Value) -> &mut Value {
+            &mut survey["node"]["beyond_disks"]["failed_start"]
+        }
+        fn cause(change: fn(&mut Value)) -> Option<Code> {
+            let mut survey = after_failure();
+            *start(&mut survey) = Value::Null;
+            *task(&mut survey) =
+                json!({ "age": 5, "error": "e", "log": "l", "unowned_cookies": [COOKIE] });
+            change(&mut survey);
+            let first = findings(&survey).remove(0);
+            assert!(first.code == Code::InUseElsewhere && first.stops(), "{first:#?}");
+            first.caused_by
+        }
+        type Case = (&'static str, fn(&mut Value));
+        let cases: [Case; 8] = [
+            ("no start has failed", |it| *task(it) = Value::Null),
+            ("it failed long ago", |it| task(it)["age"] = json!(301)),
+            ("a process has the cookie", |it| task(it)["unowned_cookies"] = json!([])),
+            ("another host", |it| it["node"]["whereabouts"] = json!({})),
+            ("no exclusive-lock", |it| image(it)["features"] = json!(["layering"])),
+            ("the lock is unknown", |it| image(it)["lock"] = unread()),
+            ("the lock is held", |it| {
+                let owner = json!({ "client": "client.100", "cookie": "auto 4", "address": HERE });
+                image(it)["lock"]["known"] =
+                    json!({ "tag": "internal", "exclusive": true, "lockers": [owner] });
+            }),
+            ("a note shows that the watch is older", |it| fail(it, 111, SECOND)),
+        ];
+        assert_eq!(cause(|_| ()), Some(Code::LastStartFailed));
+        for (what, change) in cases {
+            assert_eq!(cause(change), None, "{what}");
         }
     }
 

@@ -221,7 +221,8 @@ impl<'d> Reader<'d> {
                 self.report_key((key, value), known);
                 continue;
             };
-            if !seen.insert(name) {
+            // Our advice adds a `guests` line for each guest, whatever the file has already.
+            if !seen.insert(name) && *name != "guests" {
                 self.report(key, format!("`{name}` is set twice; {}", which_counts(name)), false);
             }
             found.push((*name, key, value));
@@ -526,7 +527,7 @@ fn which_counts(name: &str) -> &'static str {
             "the last one counts"
         }
         _ if CHANGES.contains(&name) => "the more cautious one counts",
-        "ignore" | "storages" | "guests" | "change" => "both count",
+        "ignore" | "storages" | "change" => "both count",
         _ => "keep only one",
     }
 }

@@ -8,6 +8,7 @@ use crate::read::pve::node::GuestFile;
 use crate::read::pve::task_log::{Task, Tasks, modified};
 use crate::read::pve::task_status::quotable;
 use crate::sys::root::Root;
+use std::collections::BTreeSet;
 
 /// Task types that make earlier starts irrelevant, because the VMID now belongs to another guest or
 /// the guest has been on another node. Each is prefixed with `qm` or `vz`, except `qmigrate`.
@@ -44,6 +45,7 @@ pub fn failed_start_task(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option
         cause: log.cause(),
         log: task.path().display().to_string(),
         config_changed: ended.zip(written).is_some_and(|(ended, written)| written > ended),
+        unowned_cookies: BTreeSet::new(),
     })
 }
 

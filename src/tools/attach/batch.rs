@@ -110,9 +110,9 @@ impl AttachBatch {
         self.names().into_iter().map(|volid| SnippetPlace::of(storages, volid)).collect()
     }
 
-    pub fn elsewhere(&mut self, here: &AttachContext<'_>, command: &str) {
-        if here.others > 0 {
-            let guests = text::count(here.others, "guest");
+    pub fn elsewhere(&mut self, others: usize, command: &str) {
+        if others > 0 {
+            let guests = text::count(others, "guest");
             let there = Advice::SameOnOtherNodes { guests, command: command.to_owned() };
             self.report.notes.push(there.text());
         }

@@ -65,7 +65,7 @@ fn attach_guests(root: &Root, options: &Attach) -> Result<Exit> {
         }
     }
     if !options.new {
-        batch.elsewhere(&here, "attach");
+        batch.elsewhere(here.others.len(), "attach");
     }
     if options.pause_on_error {
         batch.report.notes.push(Advice::AfterPauseOnError.text());
@@ -158,7 +158,7 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
     if here.extent.all {
         batch.guests.retain(|(_, decision)| !matches!(decision, AttachDecision::Nothing(_)));
     }
-    batch.elsewhere(&here, "detach");
+    batch.elsewhere(here.count_attached_others(), "detach");
     batch.describe_plan();
     let other_notes = batch.report.notes.len();
     let mut asks = false;

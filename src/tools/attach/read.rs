@@ -8,8 +8,9 @@ use crate::facts::pve::guest::{Guest, RefusalKind};
 use crate::facts::pve::our_snippet::ours;
 use crate::legacy::own_script_files;
 use crate::rbd::identity::Same;
+use crate::read::pve::guest;
 use crate::read::pve::load::load;
-use crate::read::pve::node::{all_guests, find_guest, node_name, quorate};
+use crate::read::pve::node::{GuestFile, all_guests, find_guest, node_name, quorate};
 use crate::read::pve::our_snippet::is_ours;
 use crate::read::pve::snippet;
 use crate::read::pve::storage::{self, StorageConfig};
@@ -27,7 +28,8 @@ use std::collections::BTreeSet;
 pub struct AttachContext<'a> {
     pub root: &'a Root,
     pub vmids: BTreeSet<u32>,
-    pub others: usize,
+    /// With `--all`, the guests of the other nodes.
+    pub others: Vec<GuestFile>,
     pub storages: StorageConfig,
     pub settings: Settings,
     pub extent: AttachScope,
@@ -43,8 +45,8 @@ impl<'a> AttachContext<'a> {
             return Err(ExitCodeError::error(Exit::Refused, why));
         }
         let vmids: BTreeSet<u32> = guests::vmids(root, guests)?.into_iter().collect();
-        let others =
-            if guests.all { all_guests(root)?.len().saturating_sub(vmids.len()) } else { 0 };
+        let mut others = if guests.all { all_guests(root)? } else { Vec::new() };
+        others.retain(|file| !vmids.contains(&file.vmid));
         let storages = storage::load(root)?;
         let settings = load_settings(root)?;
         let extent = AttachScope { node, all: guests.all };
@@ -81,13 +83,25 @@ impl<'a> AttachContext<'a> {
         })
     }
 
+    /// Counts the guests of other nodes that are attached, or whose config cannot be read.
+    pub fn count_attached_others(&self) -> usize {
+        self.others.iter().filter(|file| self.may_be_attached(file)).count()
+    }
+
+    fn may_be_attached(&self, file: &GuestFile) -> bool {
+        let Ok(guest) = guest::load(self.root, file, &self.storages) else { return true };
+        guest.hookscript.is_some_and(|volid| self.is_our_snippet(&volid))
+    }
+
+    fn is_our_snippet(&self, volid: &str) -> bool {
+        let path = snippet::path(&self.storages, volid);
+        ours(volid).is_some() || path.is_ok_and(|path| is_ours(&self.root.path(path)))
+    }
+
     fn hookscript(&self, guest: &Guest) -> Option<Hookscript> {
         let volid = guest.hookscript.clone()?;
-        let path = snippet::path(&self.storages, &volid);
-        let named = ours(&volid);
-        let is_ours =
-            named.is_some() || path.as_ref().is_ok_and(|path| is_ours(&self.root.path(path)));
-        let own_script = named.and_then(|ours| ours.own_script);
+        let is_ours = self.is_our_snippet(&volid);
+        let own_script = ours(&volid).and_then(|ours| ours.own_script);
         let own = if is_ours { own_script.as_ref() } else { Some(&volid) };
         let trouble = own.and_then(|own| self.trouble_of(own));
         Some(Hookscript { volid, ours: is_ours, own_script, trouble })

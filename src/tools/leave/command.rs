@@ -188,8 +188,6 @@ fn survey_node(
     node: &str,
     deadline: LeaveDeadline,
 ) -> Result<(LeaveSurvey, RebootReservations)> {
-    // This may take minutes, so it comes first: what Ceph and the nodes say must be fresh.
-    let tasks = list_tasks(TASKS_LIMIT.min(deadline.left()));
     // Read these before the nodes are asked, so that a reservation made during the survey is
     // noticed before we write ours.
     let reservations = reboot_reservation::read_reservations(root)?;
@@ -198,6 +196,9 @@ fn survey_node(
     let batches = u32::try_from(nodes.len().div_ceil(PARALLEL)).unwrap_or(u32::MAX).max(1);
     let limit = NODE_LIMIT.min(deadline.left() / batches);
     let (rows, columns) = command::rehearse_starts(root, &nodes, limit, PARALLEL)?;
+    // A migration may begin while the nodes are asked, so this comes after them. It may take
+    // minutes, so it comes before HA and Ceph, whose answers must be fresh.
+    let tasks = list_tasks(TASKS_LIMIT.min(deadline.left()));
     // This may wait for the end of HA's round, so it comes before the questions to Ceph too.
     let has_ha = rows.iter().any(|row| row.guest.ha);
     let ha = read_ha_plans(root, has_ha.then_some(node), deadline.left());

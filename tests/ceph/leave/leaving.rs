@@ -235,3 +235,14 @@ fn a_slow_pvesh_is_waited_for_and_ceph_is_asked_after_it() {
     let ran = wait("60");
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "pve2 may go down now\n"), "{ran:#?}");
 }
+
+#[test]
+fn a_bulk_migration_that_begins_while_the_nodes_are_asked_is_awaited() {
+    let cluster = three_nodes("pve1=mon,osd pve2=osd pve3=osd");
+    let task = json!([{ "node": "pve2", "type": "migrateall", "id": "", "starttime": 5 }]);
+    let begin = format!("\necho '{task}' >'{}'\n", cluster.one.path("/cluster-tasks").display());
+    let peer = cluster.one.path("/peers/pve3");
+    executable(&peer, &std::fs::read_to_string(&peer).unwrap().replacen('\n', &begin, 1));
+    let said = cluster.leave("pve2");
+    assert_eq!((said.1, reasons(&said)), (3, vec!["guest-leaving"]), "{:#}", said.0);
+}

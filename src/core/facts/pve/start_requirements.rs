@@ -4,6 +4,7 @@
 use crate::base::reading::Failure;
 use crate::rbd::findings::Severity;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A file that a guest's start needs, on a share whose server does not answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,4 +98,16 @@ pub struct FailedStartTask {
     /// The guest's config was written after the task had ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub config_changed: bool,
+    /// The cookies of the watches on the guest's images that are known to point into the memory of
+    /// no process on this node. They are only read if the start is recent.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unowned_cookies: BTreeSet<u64>,
+}
+
+impl FailedStartTask {
+    /// Whether Ceph may still list the watches of its QEMU. It keeps them for about 30 s, and a
+    /// start can take minutes to fail.
+    pub fn is_recent(&self) -> bool {
+        self.age <= 300
+    }
 }

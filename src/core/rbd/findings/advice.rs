@@ -242,12 +242,12 @@ advice! {
             hour, including every other disk it has open";
     ListSharedDisk { vmid, key } MadeSure
         "Only if the guests share this disk on purpose, with a cluster file system: set \
-            `shared_disks: [{key}]` for guest {vmid}, which admits every writer and so would \
-            destroy an ordinary file system";
+            `shared_disks: [{key}]` for guest {vmid} (or extend its list), which admits every \
+            writer and so would destroy an ordinary file system";
     ListReaders { hosts } MadeSure
         "Only if its host never writes to images, as with a backup server: set \
-            `readers: [{hosts}]`, which also admits a restore or a VM there that has not written \
-            yet";
+            `readers: [{hosts}]` (or extend that list), which also admits a restore or a VM there \
+            that has not written yet";
     // A `lock:` in the guest's config. An hour later a new task may have set the same one.
     WaitForLockTask { what, task } Anytime
         "{what}. Wait for the task {task} to end";
@@ -342,13 +342,15 @@ advice! {
     // For a guest whose mode withholds repairs, by what the settings file has already.
     AllowRepairs { vmid, file } Anytime
         "To allow repairs on all disks of this guest, add the line `guests: {{{vmid}: {{mode: \
-            repair}}}}` to {file}";
-    AllowRepairsUnderGuests { vmid, file } Anytime
-        "To allow repairs on all disks of this guest, add `{vmid}: {{mode: repair}}` under \
-            `guests` in {file}";
-    AllowRepairsInSection { vmid, file } Anytime
-        "To allow repairs on all disks of this guest, set `mode: repair` in the section of guest \
-            {vmid} in {file}";
+            repair}}}}` to the end of {file}";
+    AllowRepairsInSection { vmid, place } Anytime
+        "To allow repairs on all disks of this guest, change the mode of guest {vmid} to `repair` \
+            in {place}";
+    AllowRepairsDespiteOff { allow, storages } Anytime
+        "{allow}. That overrides `mode: off` for its disks on {storages}, so they may be changed \
+            too";
+    CorrectSettingsFirst { place } Anytime
+        "To allow repairs, first correct the mistake in {place}";
     AllowAndRun { allow, command, vmid } Anytime
         "{allow}. Then run `rbd-preflight {command} {vmid}`";
     StartBesideDeadClient Anytime
@@ -368,9 +370,9 @@ advice! {
         "If you are sure that the guest can start anyway, `rbd-preflight start {vmid} --ignore \
             {codes}` lets it through once";
     IgnoreReasons { vmid, codes, file } MadeSure
-        "If you are sure that the guest can start anyway, add `guests: {{{vmid}: {{ignore: \
-            [{codes}]}}}}` to {file}, and remove it afterwards: it lets every later start through \
-            too";
+        "If you are sure that the guest can start anyway, add the line `guests: {{{vmid}: \
+            {{ignore: [{codes}]}}}}` to the end of {file}, and remove it afterwards: it lets every \
+            later start through too";
     // `keys`: a Ceph user that a storage used previously.
     RemoveUnusedUser { command } MadeSure
         "Programs that connect only now and then, such as a nightly backup, are not visible here. \
