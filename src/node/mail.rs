@@ -1,4 +1,4 @@
-//! Sends mail through this node's sendmail, and persists what `watch --mail` has already reported.
+//! Sends mail through this node's sendmail.
 
 use crate::base::reading::error_text;
 use crate::change::mail::send_mail;

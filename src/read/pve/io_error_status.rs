@@ -4,7 +4,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::process::ProcessStat;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::read::pve::node::{qemu_command, qemu_pid};
-use crate::read::pve::qmp::{AnsweredHeaders, NOT_UNDERSTOOD, Qmp, Question, WOULD_READ_DISKS};
+use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question, Unanswered};
 use crate::read::pve::qmp_answers::{BlockInfo, BlockStats, Counters, StatusInfo};
 use crate::read::pve::werror::pausing_drives;
 use crate::sys::parallel::{AT_ONCE, for_each};
@@ -52,17 +52,16 @@ pub fn read_all(root: &Root, vmids: &[u32]) -> BTreeMap<u32, Reading<QemuFacts>>
 const DISKS: usize = 64;
 
 /// Returns the result of `query-block`.
-pub fn ask_disks(qmp: &mut Qmp, headers: &AnsweredHeaders) -> Result<Vec<BlockInfo>, Failure> {
+pub fn ask_disks(qmp: &mut Qmp, headers: &AnsweredHeaders) -> Result<Vec<BlockInfo>, Unanswered> {
     // QEMU rereads each header that has changed. librbd fails once for each dead client that has
     // never written, so retry.
     for _ in 1..DISKS {
-        match qmp.ask(Question::Block(headers)) {
-            Err(failure)
-                if ![WOULD_READ_DISKS, NOT_UNDERSTOOD].contains(&failure.message.as_str()) => {}
+        match qmp.try_ask(Question::Block(headers)) {
+            Err(Unanswered::Failed(_)) => {}
             answer => return answer,
         }
     }
-    qmp.ask(Question::Block(headers))
+    qmp.try_ask(Question::Block(headers))
 }
 
 /// Returns the keys of the drives whose counters meet the condition.

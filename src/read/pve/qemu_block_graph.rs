@@ -8,7 +8,7 @@ use crate::read::open_purpose::holds_name;
 use crate::read::pve::block_options::blockdevs;
 use crate::read::pve::io_error_status::ask_disks;
 use crate::read::pve::node::{qemu_command, qemu_file};
-use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question, WOULD_READ_DISKS};
+use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question, Unanswered};
 use crate::read::pve::qmp_answers::{
     BlockGraph, BlockInfo, BlockNode, BlockStats, CacheInfo, JobInfo, NodeOptions, StatusInfo,
     VersionInfo,
@@ -35,12 +35,8 @@ pub fn read_block_graph(
     let mut answers = QemuAnswers::ask(&command, |question| qmp.ask(question))?;
     answers.block = match ask_disks(&mut qmp, headers) {
         Ok(drives) => Some(drives),
-        Err(failure)
-            if failure.message == WOULD_READ_DISKS && answers.status.status == "running" =>
-        {
-            None
-        }
-        Err(failure) => return Err(failure),
+        Err(Unanswered::WouldReadDisks(_)) if answers.status.status == "running" => None,
+        Err(unanswered) => return Err(unanswered.into()),
     };
     answers.nodes = qmp.ask(Question::NamedBlockNodes(headers)).ok();
     // Reading the memory map of a large VM takes seconds.
@@ -74,7 +70,8 @@ impl OpenDrives {
         let answers = QemuAnswers::ask(&command, |question| qmp.ask(question));
         let mut answers = answers.inspect_err(log).ok()?;
         if let Some(headers) = headers {
-            answers.block = ask_disks(&mut qmp, headers).inspect_err(log).ok();
+            answers.block =
+                ask_disks(&mut qmp, headers).map_err(Failure::from).inspect_err(log).ok();
         }
         Some(Self { command, answers })
     }

@@ -23,10 +23,27 @@ use std::time::{Duration, Instant};
 const MAX_REPLY_BYTES: usize = 16 << 20;
 /// The interval between connection attempts.
 const POLL: Duration = Duration::from_millis(20);
-/// The reason why a question is not sent.
-pub const WOULD_READ_DISKS: &str = "it would read the disks of a guest that is not paused";
-/// The reason why an answer is of no use.
-pub const NOT_UNDERSTOOD: &str = "the answer is not understood";
+
+/// Why a question has no answer.
+#[derive(Debug)]
+pub enum Unanswered {
+    /// The question was not sent, because it could freeze the guest.
+    WouldReadDisks(Failure),
+    /// QEMU's answer has an unknown format.
+    NotUnderstood(Failure),
+    /// QEMU returned an error, or did not answer.
+    Failed(Failure),
+}
+
+impl From<Unanswered> for Failure {
+    fn from(unanswered: Unanswered) -> Self {
+        match unanswered {
+            Unanswered::WouldReadDisks(failure)
+            | Unanswered::NotUnderstood(failure)
+            | Unanswered::Failed(failure) => failure,
+        }
+    }
+}
 
 /// A change that QEMU makes. Only `change::permitted` may implement this.
 pub trait ByQemu {
@@ -42,7 +59,8 @@ pub struct AnsweredHeaders(pub(in crate::read) ());
 ///
 /// QEMU answers in its main loop, with its global lock held. If a question makes it wait for a
 /// disk, the guest freezes until that disk answers, whether or not we are still waiting.
-/// docs/interfaces.md says what each question can wait for. Read QEMU's source before you add one.
+/// docs/development/interfaces.md says what each question can wait for. Read QEMU's source before
+/// you add one.
 #[derive(Clone, Copy)]
 pub enum Question<'a> {
     Version,
@@ -82,7 +100,8 @@ impl Question<'_> {
     pub fn parse<T: DeserializeOwned>(self, answer: Value) -> Result<T, Failure> {
         let what = format!("run QEMU's command {}", self.command());
         // The parser's own message could quote a file's name, which may hold a key.
-        serde_json::from_value(answer).map_err(|_| Failure::new(what, NOT_UNDERSTOOD))
+        serde_json::from_value(answer)
+            .map_err(|_| Failure::new(what, "the answer is not understood"))
     }
 
     fn arguments(self) -> Value {
@@ -136,23 +155,34 @@ impl Qmp {
     /// # Errors
     /// Fails if the question could freeze the guest, or if QEMU returns an error or times out.
     pub fn ask<T: DeserializeOwned>(&mut self, question: Question<'_>) -> Result<T, Failure> {
+        self.try_ask(question).map_err(Failure::from)
+    }
+
+    /// Like [`Self::ask`], for a caller that has to know why there is no answer.
+    pub fn try_ask<T: DeserializeOwned>(
+        &mut self,
+        question: Question<'_>,
+    ) -> Result<T, Unanswered> {
         let reads_data = match question {
             Question::NamedBlockNodes(_) => true,
             Question::Block(_) => {
-                self.ask::<BlockGraph>(Question::BlockGraph)?.has_drive_without_format()
+                self.try_ask::<BlockGraph>(Question::BlockGraph)?.has_drive_without_format()
             }
             _ => false,
         };
         // Proxmox VE cannot resume the VM while this connection is open.
         if reads_data && !self.is_paused()? {
             let what = format!("run QEMU's command {}", question.command());
-            return Err(Failure::new(what, WOULD_READ_DISKS));
+            let why = "it would read the disks of a guest that is not paused";
+            return Err(Unanswered::WouldReadDisks(Failure::new(what, why)));
         }
-        question.parse(self.execute(question.command(), question.arguments())?)
+        let answer =
+            self.execute(question.command(), question.arguments()).map_err(Unanswered::Failed)?;
+        question.parse(answer).map_err(Unanswered::NotUnderstood)
     }
 
-    fn is_paused(&mut self) -> Result<bool, Failure> {
-        let StatusInfo { status } = self.ask(Question::Status)?;
+    fn is_paused(&mut self) -> Result<bool, Unanswered> {
+        let StatusInfo { status } = self.try_ask(Question::Status)?;
         Ok(["paused", "io-error"].contains(&status.as_str()))
     }
 
@@ -309,7 +339,8 @@ mod tests {
         ];
         for (question, answers, is_sent) in cases {
             let (_directory, root) = qemu(answers);
-            let answer = Qmp::connect(&root, 516, crate::testing::HANG).unwrap().ask(question);
+            let answer = Qmp::connect(&root, 516, crate::testing::HANG).unwrap().try_ask(question);
+            assert_eq!(matches!(answer, Err(Unanswered::WouldReadDisks(_))), !is_sent);
             assert_eq!(answer.ok(), is_sent.then(|| json!([])), "{answers:?}");
         }
     }
