@@ -9,8 +9,17 @@ use std::time::Duration;
 const SEEDS: &str = "RBD_PREFLIGHT_SIM";
 const SECONDS: &str = "RBD_PREFLIGHT_SIM_SECONDS";
 
+/// Returns all of the usual seeds under `tests/lab/run-tests`, and the first tenth of them in a
+/// plain `cargo test`.
+fn default_seeds(usual: Range<u64>) -> Range<u64> {
+    if std::env::var_os("RBD_PREFLIGHT_THOROUGH").is_some() {
+        return usual;
+    }
+    usual.start..usual.start + (usual.end - usual.start) / 10
+}
+
 fn seeds(usual: Range<u64>) -> Range<u64> {
-    let Ok(text) = std::env::var(SEEDS) else { return usual };
+    let Ok(text) = std::env::var(SEEDS) else { return default_seeds(usual) };
     let number = |text: &str| text.parse::<u64>().expect("SEED, FROM..TO or FROM..");
     match text.split_once("..") {
         Some((from, "")) => number(from)..u64::MAX,

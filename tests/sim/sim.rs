@@ -3,7 +3,8 @@
 //! [`excuses`] counts the exceptions.
 //!
 //! ```sh
-//! cargo test --test sim -- --nocapture                             # the usual seeds
+//! cargo test --test sim -- --nocapture                             # a few seeds
+//! RBD_PREFLIGHT_THOROUGH=1 cargo test --test sim -- --nocapture    # those of `tests/run`
 //! RBD_PREFLIGHT_SIM=39 cargo test --test sim -- --nocapture starts # one, with its timeline
 //! RBD_PREFLIGHT_SIM=0..100000 cargo test --profile fast --test sim -- --nocapture # these, faster
 //! ```

@@ -8,6 +8,7 @@ const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 /// The source of each test program of the [`Project`]. `PLANTED` names the test that misbehaves.
 const TESTS: &str = r#"
     pub fn behave(name: &str) {
+        assert!(std::env::var_os("RBD_PREFLIGHT_THOROUGH").is_some(), "only a sample is played");
         let planted = std::env::var("PLANTED").unwrap();
         let name = format!("{} {name}", env!("CARGO_CRATE_NAME"));
         assert_ne!(planted, format!("{name} fails"));
@@ -101,6 +102,7 @@ impl Project {
         command.args(["-ec", script]).current_dir(self.0.path());
         command.env("PATH", path).env("REAL_CARGO", env!("CARGO")).env("PLANTED", "");
         command.env_remove("CARGO_TARGET_DIR").env_remove("RBD_PREFLIGHT_NEW_SEEDS");
+        command.env_remove("RBD_PREFLIGHT_THOROUGH");
         command
     }
 

@@ -10,6 +10,7 @@
 //! `RBD_PREFLIGHT_SPACE=N` tests every combination for every N-th image; all images together have
 //! 13 million. Without it, some combinations are skipped, as [`states_of`] explains. With
 //! `RBD_PREFLIGHT_SPACE_SAMPLE=N`, which CI sets, the two largest tests take only every N-th state.
+//! A plain `cargo test` takes a smaller sample in all tests: see [`stride`].
 
 use crate::model::Locker;
 use crate::state::{
@@ -104,6 +105,18 @@ fn feature_sets() -> Vec<(Features, Map)> {
     // Unknown flags are tested with one feature set only.
     sets.push((DEFAULT, Map::Unknown));
     sets
+}
+
+/// Returns N, if only every N-th state is tested. `tests/lab/run-tests` asks for all of them. N is
+/// a prime, so that the sample does not fall in step with the lists that are combined.
+fn stride() -> usize {
+    let is_set = |name| std::env::var_os(name).is_some();
+    if is_set("RBD_PREFLIGHT_THOROUGH") || is_set("RBD_PREFLIGHT_SPACE") { 1 } else { 53 }
+}
+
+/// Returns every `n`th image with every driver, mapping state and context, or a sample of those.
+fn states_of_every(n: usize) -> impl Iterator<Item = State> {
+    images().into_iter().step_by(n).flat_map(everywhere).step_by(stride())
 }
 
 fn sample() -> usize {
@@ -369,8 +382,13 @@ fn no_state_breaks_a_rule_and_every_state_settles() {
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                while let Some(image) = images.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let states = states_of(*image, each.is_some());
+                loop {
+                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    let Some(image) = images.get(number) else { break };
+                    // Each image's sample begins with another state.
+                    let states =
+                        states_of(*image, each.is_some()).into_iter().skip(number % stride());
+                    let states: Vec<State> = states.step_by(stride()).collect();
                     seen.fetch_add(states.len(), Ordering::Relaxed);
                     let made: usize = states.iter().map(|state| see(*state, &policies)).sum();
                     plans.fetch_add(made, Ordering::Relaxed);
@@ -380,7 +398,7 @@ fn no_state_breaks_a_rule_and_every_state_settles() {
     });
     let seen = seen.into_inner();
     println!("{seen} states of {} images, {} plans", images.len(), plans.into_inner());
-    assert!(seen > 400_000 / sample() || each.is_some(), "{seen}");
+    assert!(seen > 400_000 / sample() / stride() || each.is_some(), "{seen}");
 }
 
 /// Returns the survey with another image that has the disk's name. That image is either in a second
@@ -429,7 +447,7 @@ fn with_twin(survey: &Survey, fsid: &str, id: &str, planned: &[Action]) -> Surve
 fn another_image_of_the_same_name_changes_nothing() {
     let policies = CONTEXTS.map(Context::policy);
     let mut plans = 0;
-    for state in images().into_iter().step_by(11).flat_map(everywhere) {
+    for state in states_of_every(11) {
         let policy = &policies[state.context as usize];
         let survey = state.survey(&[]);
         let planned = plan(&diagnose(&survey, policy), policy);
@@ -443,7 +461,7 @@ fn another_image_of_the_same_name_changes_nothing() {
         }
         plans += planned.len();
     }
-    assert!(plans > 1000, "{plans}");
+    assert!(plans > 1000 / stride(), "{plans}");
 }
 
 /// Adds a second disk that stops the guest's start, next to the disk that needs a repair.
@@ -491,7 +509,7 @@ fn with_a_disk_that_stops_the_start(survey: &Survey, how: &str) -> Survey {
 fn a_start_that_is_certain_to_be_refused_changes_nothing() {
     let policies = CONTEXTS.map(Context::policy);
     let (mut held, mut by_hand) = (0, 0);
-    for state in images().into_iter().step_by(5).flat_map(everywhere) {
+    for state in states_of_every(5) {
         let (policy, alone) = (&policies[state.context as usize], state.survey(&[]));
         let planned = plan(&diagnose(&alone, policy), policy);
         if planned.is_empty() {
@@ -515,7 +533,7 @@ fn a_start_that_is_certain_to_be_refused_changes_nothing() {
             }
         }
     }
-    assert!(held > 1000 && by_hand > 1000, "{held} {by_hand}");
+    assert!(held > 1000 / stride() && by_hand > 1000 / stride(), "{held} {by_hand}");
 }
 
 /// A start is not refused because the run could not make a change for reasons of its own (its
@@ -528,7 +546,7 @@ fn what_was_withheld_busy_or_out_of_time_stops_nothing() {
         stopping.map(|f| f.code).collect()
     };
     let (mut withheld, mut left) = (0, 0);
-    for state in images().into_iter().step_by(7).flat_map(everywhere) {
+    for state in states_of_every(7) {
         let policy = &policies[state.context as usize];
         let survey = state.survey(&[]);
         let findings = diagnose(&survey, policy);
@@ -561,7 +579,7 @@ fn what_was_withheld_busy_or_out_of_time_stops_nothing() {
         settle(state, &spent);
         left += planned.iter().filter(|action| action.may_take_long()).count();
     }
-    assert!(withheld > 1000 && left > 20, "{withheld} {left}");
+    assert!(withheld > 1000 / stride() && left > 20 / stride(), "{withheld} {left}");
 }
 
 /// Ways in which a survey can fail to show who uses the disk.
@@ -589,7 +607,7 @@ fn no_start_beside_a_second_user_that_was_not_seen_gone() {
     let free = images().remove(0).survey(&[]);
     let mut seen = 0;
     let in_hook = |state: &State| state.context == Context::Hook && state.has_second_user();
-    for state in images().into_iter().step_by(3).flat_map(everywhere).filter(in_hook) {
+    for state in states_of_every(3).filter(in_hook) {
         let used = state.survey(&[]);
         for fail in FAILED_LOOKS {
             let mut standing = EarlierReasons::default();
@@ -609,7 +627,7 @@ fn no_start_beside_a_second_user_that_was_not_seen_gone() {
         }
     }
     println!("{seen} second looks that failed");
-    assert!(seen > 5_000, "{seen}");
+    assert!(seen > 5_000 / stride(), "{seen}");
 }
 
 /// Tests another guest's image on a dead kernel client with every mapping state, context and guest
@@ -625,11 +643,12 @@ fn a_neighbour_on_a_dead_client_breaks_no_rule() {
     };
     let images: Vec<State> = images().into_iter().filter(plain).collect();
     let guests = vary(&images, &GUESTS, |s, guest| s.guest = guest);
-    let places: Vec<State> = guests.into_iter().flat_map(everywhere).step_by(sample()).collect();
+    let places: Vec<State> =
+        guests.into_iter().flat_map(everywhere).step_by(sample() * stride()).collect();
     let states = vary(&places, &neighbours, |s, neighbour| s.neighbour = neighbour);
     for state in &states {
         see(*state, &policies);
     }
     println!("{} states of {} images", states.len(), images.len());
-    assert!(states.len() > 10_000, "{}", states.len());
+    assert!(states.len() > 10_000 / stride(), "{}", states.len());
 }
