@@ -98,11 +98,12 @@ fn a_conf_that_is_not_there_is_named() {
     assert!(found["detail"].as_str().unwrap().contains("/etc/pve/ceph.conf"), "{found}");
 }
 
-/// Returns the first column of the table under this heading in docs/interfaces.md.
+/// Returns the first column of the table under this heading in docs/development/interfaces.md.
 fn listed(heading: &str) -> Vec<String> {
-    let text =
-        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/interfaces.md"))
-            .unwrap();
+    let text = std::fs::read_to_string(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/development/interfaces.md"),
+    )
+    .unwrap();
     let (_, section) = text.split_once(&format!("\n## {heading}\n")).unwrap();
     let rows = section
         .lines()
@@ -145,7 +146,7 @@ fn this_release_knows_what_it_is_said_to_know() {
     }
 }
 
-/// docs/interfaces.md lists every option that the code passes to `rbd`.
+/// docs/development/interfaces.md lists every option that the code passes to `rbd`.
 #[test]
 fn every_argument_that_is_passed_is_listed() {
     let listed: Vec<String> = ["`rbd`, with the storage's own arguments", "Commands of `rbd`"]
@@ -167,6 +168,9 @@ fn every_argument_that_is_passed_is_listed() {
     let parts = commands.iter().flat_map(|line| line.split(['|', '&', ';']));
     let of_rbd = parts.filter(|part| part.contains("rbd -"));
     for word in of_rbd.flat_map(|part| part.split(' ')).filter(|word| word.starts_with('-')) {
-        assert!(listed.iter().any(|known| known == word), "{word} is not in docs/interfaces.md");
+        assert!(
+            listed.iter().any(|known| known == word),
+            "{word} is not in docs/development/interfaces.md"
+        );
     }
 }

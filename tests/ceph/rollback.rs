@@ -162,16 +162,16 @@ fn the_printed_commands_cure_it_too() {
     vm.assert_cured();
 }
 
-/// The changelog's steps, for a disk from which an earlier release has removed all flags.
+/// The steps of docs/upgrade.md, for a disk from which an earlier release has removed all flags.
 #[test]
-fn the_changelog_cures_a_disk_without_flags() {
+fn the_manual_cures_a_disk_without_flags() {
     let vm = Vm::rolled_back();
     for snapshot in ["old", "new"] {
         vm.node.lab.rbd(&["object-map", "rebuild", &format!("{}@{snapshot}", vm.spec)]);
     }
     assert!(!vm.reads_its_data());
     let follow = |command: &str| {
-        let mut quoted = include_str!("../../CHANGELOG.md").split('`');
+        let mut quoted = include_str!("../../docs/upgrade.md").split('`');
         let line = quoted.find(|code| code.starts_with(command)).unwrap();
         vm.node.lab.rbd(&Vec::from_iter(line.replace("POOL/IMAGE", &vm.spec).split(' ').skip(1)));
     };

@@ -525,7 +525,7 @@ fn lines_have_at_most_100_columns() {
 #[test]
 fn the_map_and_the_guide_name_every_room() {
     let map = text_of("src/lib.rs") + &text_of("src/core/lib.rs");
-    let guide = text_of("docs/how-it-works.md");
+    let guide = text_of("docs/development/how-it-works.md");
     for room in
         house().keys().map(|module| room(module)).filter(|room| !["lib", "main"].contains(room))
     {
@@ -535,7 +535,7 @@ fn the_map_and_the_guide_name_every_room() {
         );
         let there =
             [format!("`{room}/`"), format!("`{room}.rs`")].iter().any(|name| guide.contains(name));
-        assert!(there, "docs/how-it-works.md does not say what is in {room}");
+        assert!(there, "docs/development/how-it-works.md does not say what is in {room}");
     }
 }
 

@@ -32,19 +32,15 @@ mod docgen;
 
 /// Returns the name and text of each document for readers, at the top level and in docs/.
 fn documents() -> Vec<(String, String)> {
-    let mut names: Vec<String> =
-        ["README.md", "README.zh-CN.md", "CONTRIBUTING.md"].map(str::to_owned).into();
-    for entry in std::fs::read_dir(path("docs")).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
+    let top = ["README.md", "README.zh-CN.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"];
+    let mut names: Vec<String> = top.map(str::to_owned).into();
+    for file in files_below(&path("docs")) {
+        let name = file.strip_prefix(path("")).unwrap().to_str().unwrap();
         if name.ends_with(".md") {
-            names.push(format!("docs/{name}"));
+            names.push(name.to_owned());
         }
     }
-    names
-        .into_iter()
-        .filter(|name| path(name).exists())
-        .map(|name| (name.clone(), read(&name)))
-        .collect()
+    names.into_iter().map(|name| (name.clone(), read(&name))).collect()
 }
 
 /// Compares a document with the generated text. Under `tests/scripts/docs-generate`, writes the
@@ -240,6 +236,33 @@ fn every_link_leads_to_a_file() {
     }
 }
 
+/// Returns the anchors that GitHub gives to a document's headings.
+fn anchors(document: &str) -> BTreeSet<String> {
+    let mut anchors = BTreeSet::new();
+    let prose: String = document.split("```").step_by(2).collect();
+    for heading in prose.lines().filter(|line| line.starts_with('#')) {
+        let mut anchor = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        anchor.retain(|c| c.is_alphanumeric() || c == '-' || c == '_');
+        anchors.insert(anchor);
+    }
+    anchors
+}
+
+#[test]
+fn every_link_to_a_heading_leads_to_one() {
+    let link = Regex::new(r"\]\(([^)#:]*)#([^)]+)\)").unwrap();
+    let mut broken = Vec::new();
+    for (name, text) in documents() {
+        for (_, [page, anchor]) in link.captures_iter(&text).map(|found| found.extract()) {
+            let file = if page.is_empty() { path(&name) } else { path(&name).with_file_name(page) };
+            if !anchors(&std::fs::read_to_string(file).unwrap_or_default()).contains(anchor) {
+                broken.push(format!("{name}: {page}#{anchor}"));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
 #[test]
 fn every_man_page_that_another_one_names_is_there() {
     let directory = tempfile::tempdir().unwrap();
@@ -404,7 +427,7 @@ fn ci_runs_the_first_commands_of_readme() {
 
 #[test]
 fn the_pasted_line_turns_report_mode_on_however_the_file_ends() {
-    for name in ["README.md", "docs/first-hour.md"] {
+    for name in ["README.md", "README.zh-CN.md"] {
         let shown = blocks(&read(name), "sh").concat();
         let line = shown.lines().find(|line| line.contains(settings::CLUSTER_FILE)).unwrap();
         for before in
@@ -440,11 +463,11 @@ fn readme_begins_with_commands() {
     assert_eq!(worth("README.zh-CN.md"), worth("README.md"), "rows of the table of faults");
 }
 
-/// docs/interfaces.md lists every program that the code runs and every long option that it passes,
-/// with the releases that support them.
+/// docs/development/interfaces.md lists every program that the code runs and every long option that
+/// it passes, with the releases that support them.
 #[test]
 fn every_program_and_long_option_is_in_the_list_of_interfaces() {
-    let text = read("docs/interfaces.md");
+    let text = read("docs/development/interfaces.md");
     let listed: Vec<&str> = text.split(|c: char| c.is_whitespace() || "`,|".contains(c)).collect();
     let literal = Regex::new(r#"Command::new\("([a-z-]+)"\)|"(--[a-z][a-z_-]+)""#).unwrap();
     let mut seen = 0;

@@ -15,7 +15,8 @@ use Proof::{Nowhere, Test};
 /// The reason given for advice that has no command, or only a read-only one.
 const ONLY_SHOWS: &str = "it changes nothing";
 
-const BY_SYSTEMD: &str = "the lab's Ceph does not run under systemd; see docs/testing.md";
+const BY_SYSTEMD: &str =
+    "the lab's Ceph does not run under systemd; see docs/development/testing.md";
 
 const STARTED_BY_THE_TOOL: Proof =
     Test("kernel/before_hook", "a_guest_that_was_already_stopped_is_named_and_started_by_the_tool");

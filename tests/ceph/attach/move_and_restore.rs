@@ -190,8 +190,8 @@ fn the_manuals_step_after_a_downgrade_lets_attach_work_again() {
     }
     assert_eq!(life(&tree, "qm", 517).0.len(), 4, "guests still start");
     assert_eq!(tree.run("rbd-preflight", &["attach", "516", "--yes"]).code, 1);
-    let guide = include_str!("../../../docs/when-a-guest-does-not-start.md");
-    let step = guide.lines().find(|line| line.starts_with("find /var/lib/vz/snippets")).unwrap();
+    let page = include_str!("../../../docs/upgrade.md");
+    let step = page.lines().find(|line| line.starts_with("find /var/lib/vz/snippets")).unwrap();
     let step = step.replace("/var/lib/vz", &tree.path("/var/lib/vz").to_string_lossy());
     tree.paste(&step.replace("/usr/share/rbd-preflight", env!("CARGO_MANIFEST_DIR")));
     tree.good("rbd-preflight", &["attach", "516", "517", "520", "--yes"]);
