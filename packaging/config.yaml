@@ -55,7 +55,8 @@
 #rebuild_deadline: 60
 
 # How long to wait if another client has an image open, but may already be dead. Ceph drops a dead client after about 30
-# seconds.
+# seconds, but begins to count anew whenever an OSD of the image stops or returns. A start by HA therefore waits for 70
+# seconds, within the same total limit (see `deadline`). If you set a value, even 40, it applies to HA too.
 #watcher_grace: 40
 
 # If Ceph is not ready at boot, the tool defers a guest's start until Ceph serves its disks. This is how long after the
