@@ -76,6 +76,12 @@ fn refusals() -> Vec<Refusal> {
     cases().into_iter().map(refusal).filter(|refusal| !refusal.reasons.is_empty()).collect()
 }
 
+/// Returns N, if the two largest tests take only every N-th refusal, as in a plain `cargo test`.
+#[allow(clippy::disallowed_methods)] // Only the tests read this variable.
+fn stride() -> usize {
+    if std::env::var_os("RBD_PREFLIGHT_THOROUGH").is_some() { 1 } else { 5 }
+}
+
 /// The JSON pointers of all facts in a survey that can fail to be read.
 fn facts(value: &Value, pointer: &str) -> Vec<String> {
     let parts: Vec<(String, &Value)> = match value {
@@ -201,7 +207,7 @@ fn every_reason_goes_with_its_cause() {
 #[test]
 fn an_unrelated_fact_that_cannot_be_read_keeps_no_reason() {
     let (mut pairs, mut stuck) = (0, Vec::new());
-    for Refusal { name, policy, survey, healthy, .. } in refusals() {
+    for Refusal { name, policy, survey, healthy, .. } in refusals().into_iter().step_by(stride()) {
         for fact in facts(&healthy, "") {
             let effects = effects(&healthy, &fact, &late());
             let is_unrelated = |(pointer, _): &(String, Value)| {
@@ -222,14 +228,14 @@ fn an_unrelated_fact_that_cannot_be_read_keeps_no_reason() {
     }
     println!("{} of {pairs} refusals outlive their cause", stuck.len());
     assert!(stuck.is_empty(), "{:#?}", &stuck[..stuck.len().min(40)]);
-    assert!(pairs > 3000, "{pairs}");
+    assert!(pairs > 3000 / stride(), "{pairs}");
 }
 
 /// Makes each fact unreadable in turn, including the one behind the reason, and then all at once.
 #[test]
 fn a_reason_stands_while_its_cause_cannot_be_read() {
     let (mut pairs, mut by_earlier_reading, mut forgotten) = (0, 0, Vec::new());
-    for Refusal { name, policy, reasons, survey, .. } in refusals() {
+    for Refusal { name, policy, reasons, survey, .. } in refusals().into_iter().step_by(stride()) {
         let without = |fact: String| (effects(&survey, &fact, &late()), fact);
         let mut failures: Vec<_> = facts(&survey, "").into_iter().map(without).collect();
         let all = failures.iter().rev().flat_map(|(effects, _)| effects.clone()).collect();
@@ -252,7 +258,7 @@ fn a_reason_stands_while_its_cause_cannot_be_read() {
         forgotten.len()
     );
     assert!(forgotten.is_empty(), "{forgotten:#?}");
-    assert!(by_earlier_reading > 200, "{by_earlier_reading}");
+    assert!(by_earlier_reading > 200 / stride(), "{by_earlier_reading}");
 }
 
 #[test]
