@@ -7,12 +7,18 @@ use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
 use crate::facts::boot::Starter;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::longest_wait;
+use crate::plan::assessment::GuestReport;
 use crate::plan::tries::{Begin, begin};
 use crate::rbd::findings::{Code, RemedyKind, Severity};
+use crate::samples::sample_survey;
 use crate::settings::OnError;
 use crate::settings::policy::Policy;
 use serde_json::{Value, json};
 use std::time::Duration;
+
+fn empty_report() -> GuestReport {
+    GuestReport { survey: sample_survey(), findings: Vec::new(), actions: Vec::new() }
+}
 
 /// VM 516 on pve1, stopped.
 fn healthy() -> Value {
@@ -22,8 +28,9 @@ fn healthy() -> Value {
 /// Returns what a start waits for after the guest has been checked `readings` times.
 fn wait_reason(guest: &Value, findings: &[Finding], readings: u32) -> Option<WaitReason> {
     let survey: Survey = serde_json::from_value(guest.clone()).unwrap();
-    let waits =
-        |it: &WaitReason| !longest_wait(*it, readings, &Policy::default().settings).is_zero();
+    let waits = |it: &WaitReason| {
+        !longest_wait(*it, readings, &empty_report(), &Policy::default().settings).is_zero()
+    };
     StartVerdict::of(findings).wait_reason(&survey).filter(waits)
 }
 
@@ -178,7 +185,7 @@ fn a_reading_that_failed_is_repeated_twice_where_that_may_help() {
 #[test]
 fn a_start_waits_as_long_as_it_takes_to_pass() {
     let settings = Policy::default().settings;
-    let patience = |passing: WaitReason| longest_wait(passing, 1, &settings);
+    let patience = |passing: WaitReason| longest_wait(passing, 1, &empty_report(), &settings);
     assert!(patience(WaitReason::Watcher) > Duration::from_secs(30));
     assert!(patience(WaitReason::Answer) > patience(WaitReason::Watcher));
     assert!(patience(WaitReason::OldProcess) > patience(WaitReason::Holder));
