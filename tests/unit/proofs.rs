@@ -153,6 +153,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("ExternalMonitorNotListening", Nowhere(ONLY_SHOWS)),
     ("KeyNotNeededByStart", Nowhere(ONLY_SHOWS)),
     ("KeyPerhapsNeededByStart", Nowhere(ONLY_SHOWS)),
+    ("KeyPerhapsNeededByEfiDisk", Nowhere(ONLY_SHOWS)),
     ("GroupsPerhapsOnRemovedOsds", Nowhere(ONLY_SHOWS)),
     ("GroupsNotFound", Nowhere(ONLY_SHOWS)),
     ("GroupsLackOsds", Nowhere(ONLY_SHOWS)),
@@ -485,6 +486,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("QemuBreaksLock", Nowhere(ONLY_SHOWS)),
     ("RestartOnDeadClient", Test("ceph/rescue", "a_fenced_guest_goes_on_without_an_error")),
     ("CheckForMore", Nowhere(ONLY_SHOWS)),
+    ("TryAgainAfterPeering", Nowhere(ONLY_SHOWS)),
     ("StartIgnoring", Test("ceph/start", "one_start_is_let_through_past_the_hook")),
     ("IgnoreReasons", Test("ceph/start", "a_guest_of_the_ha_manager_is_sent_to_the_settings")),
     (

@@ -935,6 +935,9 @@ mod tests {
         assert!(krbd_features.is_some() && change.iter().all(Option::is_some) && ignore.is_some());
         assert!(!layer.guests.is_empty() && !layer.storages.is_empty());
         let settings = Settings { layers: vec![layer], ..Settings::default() };
-        assert_eq!(settings.for_guest(7, NO_STORAGE), GuestSettings::default());
+        // A `watcher_grace` that is set applies to HA too, as its comment says.
+        let built_in = GuestSettings::default();
+        let expected = GuestSettings { watcher_grace_of_ha: built_in.watcher_grace, ..built_in };
+        assert_eq!(settings.for_guest(7, NO_STORAGE), expected);
     }
 }
