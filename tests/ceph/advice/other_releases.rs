@@ -30,7 +30,8 @@ fn a_drive_with_an_unknown_choice_is_refused_only_beside_a_second_writer() {
 /// Ceph 16 prints such an option as a bare `inf`, as later releases do a pool's read balance score.
 #[test]
 fn a_number_that_is_not_finite_spoils_no_answer() {
-    let node = Node::on(Lab::own(&["--manager"]));
+    // Such a lab has a manager, and does not wait for its modules, which do not load on trixie.
+    let node = Node::on(Lab::own(&["--hosts", "pve1=mon,osd pve2=osd pve3=osd"]));
     let vmid = new_vmid();
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
