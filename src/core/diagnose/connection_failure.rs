@@ -8,7 +8,9 @@ use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::facts::ceph::keyring::KeyType;
-use crate::facts::ceph::mon_probe::{MonProbe, ProbeAnswer, Protocol, packet_header_size};
+use crate::facts::ceph::mon_probe::{
+    MonProbe, ProbeAnswer, Protocol, one_per_monitor, packet_header_size,
+};
 use crate::facts::ceph::mon_reachability::{
     Host, MonReachability, MonitorNames, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
 };
@@ -366,15 +368,13 @@ pub(super) fn packets_lost(reachability: &MonReachability, detail: &str) -> Opti
     Some(Finding::new(Code::PacketsLost, detail).fixed_by(RemedyKind::Wait).commands([ping]))
 }
 
-/// Reports that the responding monitors are too few for a quorum. Each is counted by one address
-/// only, because a monitor without msgr2 listens on a single port.
+/// Reports that the responding monitors are too few for a quorum.
 fn without_majority(
     probes: &[MonProbe],
     detail: &str,
     daemons: DaemonManagement,
 ) -> Option<Finding> {
-    let spoken = probes.iter().find(|probe| probe.is_right())?.asked;
-    let all: Vec<&MonProbe> = probes.iter().filter(|probe| probe.asked == spoken).collect();
+    let all = one_per_monitor(probes)?;
     let is_missing =
         |probe: &&&MonProbe| matches!(probe.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
     let missing: Vec<&MonProbe> = all.iter().filter(is_missing).copied().collect();

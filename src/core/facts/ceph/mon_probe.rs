@@ -61,15 +61,20 @@ impl MonProbe {
     }
 }
 
+/// Returns one probe for each monitor, in a protocol in which one of them has greeted. A monitor
+/// need not speak both. Returns `None` if no monitor has greeted.
+pub fn one_per_monitor(probes: &[MonProbe]) -> Option<Vec<&MonProbe>> {
+    let protocol = probes.iter().find(|probe| probe.is_right())?.asked;
+    Some(probes.iter().filter(|probe| probe.asked == protocol).collect())
+}
+
 /// Returns the monitors that have greeted as a value for `mon_host`, if they are a majority and
-/// another address has not. A minority may belong to another cluster. Each monitor is counted by
-/// one protocol only, because it need not speak both.
+/// another address has not. A minority may belong to another cluster.
 pub fn remaining_majority(probes: &[MonProbe]) -> Option<String> {
     if probes.iter().all(MonProbe::is_right) {
         return None;
     }
-    let protocol = probes.iter().find(|probe| probe.is_right())?.asked;
-    let monitors: Vec<&MonProbe> = probes.iter().filter(|probe| probe.asked == protocol).collect();
+    let monitors = one_per_monitor(probes)?;
     let mut remaining = Vec::new();
     for monitor in monitors.iter().filter(|monitor| monitor.is_right()) {
         let prefix = if monitor.answer == ProbeAnswer::Ceph(Protocol::V1) { "v1" } else { "v2" };
