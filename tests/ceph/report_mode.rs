@@ -241,6 +241,32 @@ fn other_commands_judge_as_in_check_and_say_that_the_hook_would_not_act() {
     }
 }
 
+#[test]
+fn the_forecast_promises_no_rebuild_that_this_mode_leaves_out() {
+    let node = reporting(Node::new());
+    let flagged = vm(&node, "ceph-librbd", Some("layering,exclusive-lock"));
+    node.lab.rbd(&["feature", "enable", &flagged.image, "object-map"]);
+    let said = forecast(|| hook(&node, flagged.vmid, "pre-start"));
+    assert!(said.contains("in `mode: repair`, the next start does that"), "{said}");
+    assert!(!node.flags(&flagged.image).is_empty());
+
+    node.write("/etc/pve/rbd-preflight.yaml", "mode: repair\n");
+    let said = goes_on(hook(&node, flagged.vmid, "pre-start"));
+    assert!(node.flags(&flagged.image).is_empty(), "{said}");
+}
+
+#[test]
+fn doctor_calls_the_mode_a_default_if_a_guest_has_another() {
+    let node = reporting(Node::new());
+    let said = node.run(["doctor"]).stdout;
+    assert!(said.contains("): the hook only says what it would do"), "{said}");
+
+    node.write("/etc/pve/rbd-preflight.yaml", "mode: report\nguests: {201: {mode: repair}}\n");
+    let said = node.run(["doctor"]).stdout;
+    assert!(said.contains("): by default, the hook only says what it would do"), "{said}");
+    assert!(said.contains("guest 201 has `repair`"), "{said}");
+}
+
 /// Runs `start` with the stand-ins for Proxmox VE's programs.
 fn start(node: &Node, vmid: u32, tries: &str) -> Ran {
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");

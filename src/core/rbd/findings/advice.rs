@@ -273,7 +273,7 @@ advice! {
     // For object maps that are flagged invalid, or newer than one that is.
     NextStartRebuilds ImageClosed
         "rebuild the object map (but first those of any flagged snapshots, from the oldest \
-            on); the next start does that";
+            on); in `mode: repair`, the next start does that";
     OnlyRepairRebuilds { vmid, why } ImageClosed
         "rebuild the object map (but first those of any flagged snapshots, from the oldest \
             on); only `rbd-preflight repair {vmid}` does that, because {why}";

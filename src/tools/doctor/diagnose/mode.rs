@@ -21,7 +21,6 @@ pub fn check(settings: &Settings) -> DoctorCheck {
         Mode::Check => "the hook refuses unsafe starts, and repairs nothing",
         Mode::Repair => "the hook repairs what is safe to repair, and refuses unsafe starts",
     };
-    let mut detail = format!("`{mode}` ({origin}): {effect}");
     let mut exceptions = Vec::new();
     for section in settings.sections() {
         let (vmid, storage) = section.guest_and_storage();
@@ -36,6 +35,8 @@ pub fn check(settings: &Settings) -> DoctorCheck {
             _ => {}
         }
     }
+    let scope = if exceptions.is_empty() { "" } else { "by default, " };
+    let mut detail = format!("`{mode}` ({origin}): {scope}{effect}");
     exceptions.iter().take(NAMED).for_each(|exception| detail += &format!("; {exception}"));
     if exceptions.len() > NAMED {
         detail += &format!("; `doctor --settings` shows {} more", exceptions.len() - NAMED);
