@@ -306,6 +306,28 @@ fn start_beside_a_dead_client_stops_at_once_and_says_how_to_allow_the_cure() {
     assert_eq!((state(&node.lab, &image), node.journal()), (before, Vec::new()));
 }
 
+/// Only `mode: repair` unmaps the idle device that keeps the dead client in the kernel.
+#[test]
+fn a_guest_is_not_ready_beside_an_idle_dead_client_that_the_mode_leaves_alone() {
+    let Stopped { node, vmid, .. } = Stopped::vm().beside_a_dead_client();
+    std::fs::remove_file(node.path("/sys/block/rbd0/holders/dm-0")).unwrap();
+    assert_eq!(node.check(vmid)["verdict"], "repairable");
+
+    node.write(&format!("/fakes.fail/{vmid}"), &format!("99\n{MAP_FAILS}"));
+    for mode in ["report", "check"] {
+        node.write("/etc/pve/rbd-preflight.yaml", &format!("mode: {mode}\n"));
+        let report = node.check(vmid);
+        assert_eq!(report["verdict"], "blocked", "{report}");
+        let commands = &finding(&report, "node-client-blocklisted")["commands"];
+        assert!(commands.to_string().contains("rbd unmap"), "{report}");
+        let ran = start(&node, vmid, "4");
+        assert!(ran.code == 3 && !ran.stdout.contains("try 2"), "{ran:?}");
+        assert!(ran.stdout.contains("[node-client-blocklisted]"), "{ran:?}");
+        let all = node.run(["check", "--all"]).stdout;
+        assert!(all.contains("does not have `mode: repair`, first follow"), "{all}");
+    }
+}
+
 #[test]
 fn start_retries_what_may_pass_and_announces_no_reset() {
     let node = Node::new();

@@ -64,6 +64,8 @@ pub struct ImageCase<'a> {
     pub users: ImageClients<'a>,
     /// Whether anything may be changed for its guest, and why not.
     pub may_change_guest: Result<(), String>,
+    /// Whether this run affects no start, and the settings forbid changes on the disk's storage.
+    pub is_check_without_repairs: bool,
     pub target: Target,
 }
 
@@ -94,6 +96,7 @@ impl<'a> ImageCase<'a> {
             rbd_arguments: rbd_arguments(&storage.section, &storage.connection),
         };
         let settings = policy.disk(&storage.section.id).clone();
+        let is_check = policy.trigger == Trigger::ByHand && !policy.is_acting;
         Some(Self {
             survey,
             disk,
@@ -105,6 +108,7 @@ impl<'a> ImageCase<'a> {
             may_map,
             users,
             may_change_guest,
+            is_check_without_repairs: is_check && policy.allow(&storage.section.id).is_err(),
             target,
             guest_settings: &policy.settings,
             trigger: &policy.trigger,

@@ -410,8 +410,10 @@ fn dead_and_shared(image: &ImageCase) -> SharedClient {
     }
     let all = clients(survey);
     let mut shared = SharedClient::Fit;
+    // A check must not count on an unmap that the settings forbid. A start just tries the map.
     let stays = |mappings: &[&Mapping]| {
-        mappings.iter().any(|mapping| allow_unmap(survey, mapping).is_err())
+        image.is_check_without_repairs
+            || mappings.iter().any(|mapping| allow_unmap(survey, mapping).is_err())
     };
     for client in all.iter().filter(|client| client.entry.is_some() && stays(&client.mappings)) {
         match takes(survey, image.disk, client, &all) {

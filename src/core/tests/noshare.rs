@@ -3,6 +3,7 @@
 use super::values::*;
 use crate::base::reading::Reading::Known;
 use crate::diagnose::diagnose;
+use crate::diagnose::finding::Finding;
 use crate::diagnose::maps_without_hook::is_left_over;
 use crate::diagnose::unmapping::unmap;
 use crate::facts::ceph::map_options::MapOptionLevels;
@@ -16,6 +17,8 @@ use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
 use crate::rbd::findings::Code;
 use crate::samples::sample_survey;
+use crate::settings::Settings;
+use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 
 fn levels(survey: &mut Survey) -> &mut MapOptionLevels {
@@ -292,4 +295,19 @@ fn in_report_mode_check_offers_only_the_maps_that_a_repair_would_make() {
     let findings = diagnose(&survey, &policy("mode: report"));
     let other = findings.iter().find(|finding| finding.code == Code::JournalingOnKrbd).unwrap();
     assert_eq!(other.remedy.commands, [], "only maps are offered");
+}
+
+#[test]
+fn a_check_counts_on_the_removal_of_an_idle_dead_client_only_if_the_settings_allow_it() {
+    let mut survey = beside_dead_client();
+    users(&mut survey).guests.clear();
+    let is_blocked = |policy: Policy| diagnose(&survey, &policy).iter().any(Finding::stops);
+    assert!(!is_blocked(policy("")));
+    assert!(is_blocked(policy("mode: report")));
+    assert!(is_blocked(policy("mode: check")));
+    let mistyped = Settings::parse([("config.yaml", "mode: chek")]);
+    assert!(is_blocked(Policy::new(mistyped.for_guest(516, ["ceph-vm", "ceph-krbd"]))));
+    // The service for deferred starts and the hook leave it to the start.
+    assert!(!is_blocked(policy("mode: check").acting()));
+    assert!(!is_blocked(policy("mode: check\nmap: false").on(Trigger::BeforeStart)));
 }

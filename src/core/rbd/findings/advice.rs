@@ -354,8 +354,8 @@ advice! {
     AllowAndRun { allow, command, vmid } Anytime
         "{allow}. Then run `rbd-preflight {command} {vmid}`";
     StartBesideDeadClient Anytime
-        "while the client is dead, start these guests with `rbd-preflight start VMID`, or without \
-            `mode: repair`, as `rbd-preflight check VMID` says";
+        "while the client is dead, start these guests with `rbd-preflight start VMID`; if a guest \
+            does not have `mode: repair`, first follow `rbd-preflight check VMID`";
     RestoreMapOptions { guests } Anytime
         "rbd-preflight repair {guests}";
     DetachAgain { vmid } Anytime
