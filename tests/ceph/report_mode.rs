@@ -243,7 +243,8 @@ fn other_commands_judge_as_in_check_and_say_that_the_hook_would_not_act() {
 
 #[test]
 fn the_forecast_promises_no_rebuild_that_this_mode_leaves_out() {
-    let node = reporting(Node::new());
+    let node = Node::new();
+    node.write("/etc/pve/rbd-preflight.yaml", "mode: report\n");
     let flagged = vm(&node, "ceph-librbd", Some("layering,exclusive-lock"));
     node.lab.rbd(&["feature", "enable", &flagged.image, "object-map"]);
     let said = forecast(|| hook(&node, flagged.vmid, "pre-start"));
@@ -318,7 +319,7 @@ fn a_guest_is_not_ready_beside_an_idle_dead_client_that_the_mode_leaves_alone() 
         node.write("/etc/pve/rbd-preflight.yaml", &format!("mode: {mode}\n"));
         let report = node.check(vmid);
         assert_eq!(report["verdict"], "blocked", "{report}");
-        let commands = &finding(&report, "node-client-blocklisted")["commands"];
+        let commands = &finding(&report, "node-client-blocklisted")["remedy"]["commands"];
         assert!(commands.to_string().contains("rbd unmap"), "{report}");
         let ran = start(&node, vmid, "4");
         assert!(ran.code == 3 && !ran.stdout.contains("try 2"), "{ran:?}");
