@@ -113,7 +113,12 @@ impl Cluster {
         match how {
             Rescue => {
                 self.guest.fence_until_paused();
-                wait_until("the guest to be rescued", SOON, || self.guest.rescue().code == 0);
+                wait_until("the guest to be rescued", SOON, || {
+                    let ran = self.guest.rescue();
+                    // If the test fails, this shows why the rescue was refused.
+                    print!("{}", ran.stderr);
+                    ran.code == 0
+                });
             }
             CloneDies => {
                 let place = turn % self.clones.len();

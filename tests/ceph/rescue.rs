@@ -605,6 +605,31 @@ fn the_finding_says_until_when_a_rescue_is_possible() {
     guest.assert_refused("only until");
 }
 
+/// The guest does not write to its EFI disk, so the first dead client keeps that disk's lock.
+#[test]
+fn a_guest_is_rescued_again_while_and_after_its_first_fence_expires() {
+    let guest = Guest::start(1, USUAL);
+    let lab = &guest.node.lab;
+    let owner = || lab.rbd_json(&["lock", "ls", &guest.efi])[0]["address"].clone();
+    let first = owner();
+    let address = first.as_str().unwrap();
+    guest.fence_until_paused();
+    guest.assert_rescued();
+
+    for seconds_left in [Some("290"), None] {
+        lab.ceph(&["osd", "blocklist", "rm", address]);
+        if let Some(seconds) = seconds_left {
+            lab.ceph(&["osd", "blocklist", "add", address, seconds]);
+        }
+        assert_eq!(owner(), first);
+        guest.fence_until_paused();
+        let advice = finding(&guest.node.check(guest.vmid), "guest-paused")["remedy"].to_string();
+        guest.assert_rescued();
+        assert!(advice.contains(&format!("rbd-preflight rescue {}", guest.vmid)), "{advice}");
+    }
+    guest.assert_whole();
+}
+
 /// An unsafe rescue is refused before anything is changed.
 #[test]
 fn what_is_not_safe_is_refused() {

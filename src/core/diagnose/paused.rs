@@ -104,7 +104,8 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
         Some(RescueObstacle::NeedsRestart(why)) => {
             let commands = [format!("qm stop {vmid}"), format!("rbd-preflight start {vmid}")];
             let detail = format!("{evidence}; {why}");
-            return Finding::of(Variant::TooLateToRescue, detail).steps(vmid, commands);
+            let variant = Variant::TooLateToRescue { vmid: vmid.to_string() };
+            return Finding::of(variant, detail).steps(vmid, commands);
         }
         Some(RescueObstacle::DeviceFixed(why)) => {
             let variant = Variant::PausedBeyondRescue { vmid: vmid.to_string() };

@@ -474,6 +474,17 @@ fn a_disk_that_qemu_opens_itself_is_opened_anew() {
     assert_eq!(case.words(), [OPEN, RESUME]);
 }
 
+#[test]
+fn an_expiring_entry_only_counts_while_qemu_may_still_have_that_client() {
+    let mut case = reopened();
+    case.own_disk()["watchers"] = watchers(&[]);
+    let entry = &mut case.survey["clusters"][0]["known"]["blocklist"]["known"][0];
+    entry["until"] = json!("2026-11-23T05:01:00.000000+0000");
+    case.assert_refused("only until", Instead::Restart);
+    case.earlier[0].resumed = true;
+    assert_eq!(case.words(), [OPEN, RESUME]);
+}
+
 /// A restart would lose the same EFI variables, and the cache mode does not matter for this disk.
 #[test]
 fn the_firmwares_disk_gets_a_new_client_too() {

@@ -76,7 +76,9 @@ fn fenced<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> Result<Option<Fenced<'a
     match owner.filter(is_dead) {
         Some(client) if !is_reopened || replaced.iter().any(|step| !step.resumed) => {
             let drive = machine.drive(&disk.disk.key);
-            let entry = entry(&client.address);
+            // A finished rescue has closed this client, so its entry may expire at any time.
+            let is_closed = replaced.iter().any(|step| step.resumed);
+            let entry = if is_closed { None } else { entry(&client.address) };
             Ok(Some(Fenced { disk, drive, client, entry, is_reopened }))
         }
         // The config may have a disk that QEMU does not.

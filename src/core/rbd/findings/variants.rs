@@ -265,9 +265,12 @@ variants! {
     }
     GuestPaused {
         // An hour later the guest may run again.
-        TooLateToRescue JustChecked
-            remedy "If the guest is still paused, stop it and start it again. Do not resume it, \
-                and do not back it up: a backup resumes it too, or powers it off";
+        // A client that an earlier rescue has closed may still own a lock. Only `rescue` knows it.
+        TooLateToRescue { vmid } JustChecked
+            remedy "If the guest has already been rescued since its start, first try \
+                `rbd-preflight rescue {vmid}` again. If the guest is still paused, stop it and \
+                start it again. Do not resume it, and do not back it up: a backup resumes it too, \
+                or powers it off";
         PausedWithUnknownCache { vmid } Anytime
             remedy "Do not resume the guest by hand or back it up: if this disk has a write cache, \
                 writes may be lost. `rbd-preflight rescue {vmid} --dry-run` checks again, and says \
