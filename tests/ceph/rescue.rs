@@ -423,6 +423,7 @@ fn a_guest_whose_cluster_was_silent_goes_on_with_the_clients_that_it_has() {
         found.contains("[guest-paused]") && found.contains(&format!("rbd-preflight rescue {vmid}")),
         "{found}"
     );
+    assert!(!found.contains("qm stop"), "{found}");
     watcher.looks(3);
     assert_eq!(guest.status(), "io-error", "it was not told to");
     guest.assert_rescued();
