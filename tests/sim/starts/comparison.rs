@@ -8,6 +8,7 @@
 use super::ceph::{Handle, Program, WATCH_TIMEOUT};
 use super::cluster::Cluster;
 use super::invariants::time_to_close;
+use super::pve::LATEST_FIRST_WRITE_MS;
 use super::scenario::{Event, FIRST, HOSTS, HostId, ImageId, OUTSIDER, Scenario};
 use super::{Counts, total};
 use crate::chance::{NEVER, between, pick, rng_of, seconds};
@@ -30,6 +31,9 @@ enum Delay {
     DeadWatch,
     /// A peering has begun the time of that watch anew.
     Peering,
+    /// After a failover, the guest boots once the dead watch is gone. Without the tool, it boots
+    /// meanwhile, and only its first write waits.
+    BootAfterWatch,
     /// A process has yet to close the disk's device.
     Holder { is_old_qemu: bool },
     /// The second check of a lock's owner.
@@ -43,6 +47,7 @@ impl Delay {
         match self {
             Self::DeadWatch | Self::SecondCheck => seconds(32),
             Self::Peering => WATCH_TIMEOUT,
+            Self::BootAfterWatch => Duration::from_millis(LATEST_FIRST_WRITE_MS),
             Self::Holder { is_old_qemu } => time_to_close(is_old_qemu),
             Self::Repair => GuestSettings::default().rebuild_deadline,
         }
@@ -206,6 +211,9 @@ impl Cluster {
             image.model.map_invalid || by_kernel && !image.model.features.contains(Features::PVE);
         if owner.is_some_and(|it| self.is_failover(start.vmid, node, it, start.begun)) {
             start.traits.insert("failovers");
+            if ceph.watchers(id, start.begun).any(|it| Some(it) == owner) {
+                start.delays.insert(Delay::BootAfterWatch);
+            }
             return;
         }
         start.delays.extend(needs_repair.then_some(Delay::Repair));

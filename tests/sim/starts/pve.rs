@@ -162,6 +162,9 @@ fn deactivate(p: &Process, node: HostId, vmid: u32) {
     }
 }
 
+/// How long a guest may boot before its first write.
+pub const LATEST_FIRST_WRITE_MS: u64 = 5000;
+
 /// QEMU has 30 s to open its disks. It takes their locks with its first writes, after that.
 fn start_qemu(task: &Process, node: HostId, vmid: u32) -> TaskResult {
     task.pause_between(100, 1500);
@@ -178,7 +181,7 @@ fn start_qemu(task: &Process, node: HostId, vmid: u32) -> TaskResult {
         let handles: Result<Vec<Option<Handle>>, i32> = disks.iter().map(open).collect();
         p.kill(opener);
         let (Ok(handles), None) = (handles, failure) else { return };
-        p.pause_between(500, 5000);
+        p.pause_between(500, LATEST_FIRST_WRITE_MS);
         for handle in handles.into_iter().flatten() {
             if p.machine().takes_lock(vmid, handle.image) {
                 let _ = p.acquire(handle, NEVER);
