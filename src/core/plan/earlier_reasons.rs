@@ -37,8 +37,11 @@ impl EarlierReasons {
         let mut findings = diagnose(survey, policy);
         // The earlier reasons that this survey does not find, and does not show to be gone either.
         let mut standing: Vec<EarlierReason> = Vec::new();
+        // Those that it finds again. It may not have read all of their earlier evidence.
+        let mut confirmed: Vec<EarlierReason> = Vec::new();
         for reason in std::mem::take(&mut self.0) {
             if reason.is_among(&findings) {
+                confirmed.extend(reason.recheck(survey, policy));
                 continue;
             }
             let Some(reason) = reason.recheck(survey, policy) else { continue };
@@ -51,8 +54,11 @@ impl EarlierReasons {
         }
         findings.retain(|new| !standing.iter().any(|reason| reason.covers(survey, new)));
 
-        let stopping = findings.iter().filter(|finding| finding.stops()).cloned();
-        self.0 = stopping.map(|finding| EarlierReason { finding, seen: survey.clone() }).collect();
+        for finding in findings.iter().filter(|finding| finding.stops()) {
+            let earlier = confirmed.iter().find(|reason| is_same(&reason.finding, finding));
+            let seen = earlier.map_or(survey, |reason| &reason.seen).clone();
+            self.0.push(EarlierReason { finding: finding.clone(), seen });
+        }
         findings.extend(standing.iter().map(|reason| reason.finding.clone()));
         causes::sort(&mut findings);
         self.0.extend(standing);
@@ -85,7 +91,7 @@ impl EarlierReason {
         findings.iter().any(|finding| finding.stops() && is_same(finding, &self.finding))
     }
 
-    /// Returns the reason as it is after a survey that does not find it; `None` if it is gone.
+    /// Returns the reason as it is after a new survey; `None` if it is gone.
     fn recheck(self, survey: &Survey, policy: &Policy) -> Option<Self> {
         if self.was_repaired(&survey.history) {
             return None;

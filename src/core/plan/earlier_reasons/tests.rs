@@ -109,3 +109,23 @@ fn a_reason_ends_once_it_is_only_a_warning() {
     all.judge(&survey, &policy("ignore: [in-use-elsewhere]"));
     assert_eq!(all.reasons(), []);
 }
+
+/// No search is made while the owner has another disk of the guest open.
+#[test]
+fn a_reason_that_is_found_again_keeps_the_evidence_that_was_not_read_again() {
+    let mut locked = sample_survey();
+    lock(&mut locked, KRBD, AWAY);
+    let mut on_own_disk = locked.clone();
+    watch(&mut on_own_disk, LIBRBD, AWAY);
+    searched(&mut locked, KRBD, 0);
+    let (mut on_other_image, mut unread) = (locked.clone(), locked.clone());
+    on_other_image.disks[KRBD].lock_owner.as_mut().unwrap().open.push("vms/other".into());
+    unread.disks[KRBD].lock_owner.as_mut().unwrap().unread.push("no answer".into());
+
+    let mut earlier = EarlierReasons::default();
+    let is_alive = [on_other_image, on_own_disk, unread, locked].map(|survey| {
+        earlier.judge(&survey, &policy(""));
+        earlier.reasons().iter().any(|reason| reason.code == Code::LockOwnerAlive)
+    });
+    assert_eq!(is_alive, [true, true, true, false]);
+}
