@@ -185,6 +185,8 @@ struct Look {
     unread: Vec<Fact>,
     /// The living clients that had a watch on it.
     users: Vec<Handle>,
+    /// The owner of its lock.
+    owner: Option<Handle>,
     /// The owner of its lock, if that was alive and had had a watch within the last 30 s.
     living_owner: Option<ClientId>,
     /// Why a living owner that is not the `living_owner` may be fenced.
@@ -562,6 +564,7 @@ impl Tool<'_> {
                 at: now,
                 unread,
                 users,
+                owner,
                 living_owner,
                 fence_excuse,
                 is_owner_silent,
@@ -845,9 +848,11 @@ impl Tool<'_> {
         let is_process_here = owner.host == self.node && owner.process.is_some() && owner.is_alive;
         let may_have_exited = addresses[owner.host] == addresses[self.node] && !is_process_here;
         let is_in_use = !look.watchers.is_empty() || cluster.linked(self.node, image).is_some();
-        // Its last watch elsewhere may have ended between that look and the search.
+        // Its last watch elsewhere may have ended between that look and the search, and it may
+        // have released the lock too.
         let is_failover = cluster.ceph.images[image]
             .owner
+            .or(look.owner)
             .is_some_and(|it| self.gets_one_look(cluster, it, &cluster.guest(self.vmid).disks));
         if is_failover {
             Some(excuses::ONE_LOOK_BY_HA)
