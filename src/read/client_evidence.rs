@@ -14,7 +14,7 @@ use crate::journal::last_start::read_start_note;
 use crate::read::ceph::watches::read_watch_timeout;
 use crate::read::node_addresses::NodeAddresses;
 use crate::read::open_purpose::names_image;
-use crate::read::pve::node::qemu_pid;
+use crate::read::pve::node::qemu_identity;
 use crate::read::pve::task_log::Tasks;
 use crate::sys::procfs::{self, read_process_stat};
 use crate::sys::root::Root;
@@ -89,12 +89,11 @@ pub fn librbd_cookies(survey: &Survey) -> Vec<u64> {
 
 /// Identifies the guest's QEMU process. Returns `None` if any detail cannot be read.
 fn qemu_process(root: &Root, survey: &Survey, cookies: &[u64]) -> Option<QemuProcess> {
-    let pid = qemu_pid(root, survey.guest.vmid).ok()?;
-    let started = read_process_stat(root, pid).ok()??.started;
+    let identity = qemu_identity(root, survey.guest.vmid)?;
+    let pid = identity.pid;
     let command = root.read(format!("/proc/{pid}/cmdline")).ok()??;
     let command = String::from_utf8_lossy(&command);
     let cookies = BTreeSet::from_iter(procfs::in_memory(root, pid, cookies).ok()?);
-    let identity = ProcessIdentity { pid, started, namespace: procfs::pid_namespace(root) };
     let mut disks = BTreeSet::new();
     for disk in by_librbd(survey) {
         let is_on_command_line =

@@ -5,6 +5,7 @@ mod advice;
 mod caches;
 mod object_map;
 mod outage;
+mod recorded_client;
 
 use super::advice::{guard_of, line_within, paste, paste_too_late, steps_of};
 use super::watch::Watcher;

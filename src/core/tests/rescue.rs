@@ -2,6 +2,7 @@
 //! tests need neither Ceph nor QEMU.
 
 mod conditions;
+mod recorded_client;
 
 use crate::facts::pve::block_graph::{BlockJob, QemuBlockGraph, QemuDrive};
 use crate::facts::survey::Survey;

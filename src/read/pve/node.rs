@@ -1,12 +1,14 @@
 //! This node, its cluster, and which node owns a guest.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::process::ProcessIdentity;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::members;
 use crate::facts::pve::perl::lossy;
 use crate::read::pve::container;
 use crate::read::pve::members::Members;
 use crate::sys::limited_read::read_config;
+use crate::sys::procfs::{pid_namespace, read_process_stat};
 use crate::sys::root::Root;
 use libc::{ENOENT, ESRCH};
 use std::io::ErrorKind;
@@ -217,6 +219,13 @@ pub fn qemu_pid(root: &Root, vmid: u32) -> Result<u32, Failure> {
     let file = format!("/var/run/qemu-server/{vmid}.pid");
     let pid = root.read_text(&file)?.and_then(|text| text.trim().parse().ok());
     pid.ok_or_else(|| Failure::new(format!("read {file}"), "it holds no process number"))
+}
+
+/// Identifies a running VM's QEMU process. Returns `None` if it cannot be read.
+pub fn qemu_identity(root: &Root, vmid: u32) -> Option<ProcessIdentity> {
+    let pid = qemu_pid(root, vmid).ok()?;
+    let started = read_process_stat(root, pid).ok()??.started;
+    Some(ProcessIdentity { pid, started, namespace: pid_namespace(root) })
 }
 
 #[cfg(test)]

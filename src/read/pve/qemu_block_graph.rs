@@ -7,7 +7,7 @@ use crate::rbd::spec::Spec;
 use crate::read::open_purpose::holds_name;
 use crate::read::pve::block_options::blockdevs;
 use crate::read::pve::io_error_status::ask_disks;
-use crate::read::pve::node::{qemu_command, qemu_file};
+use crate::read::pve::node::{qemu_command, qemu_file, qemu_identity};
 use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question, Unanswered};
 use crate::read::pve::qmp_answers::{
     BlockGraph, BlockInfo, BlockNode, BlockStats, CacheInfo, JobInfo, NodeOptions, StatusInfo,
@@ -45,6 +45,7 @@ pub fn read_block_graph(
     let maps = qemu_file(root, vmid, "smaps").unwrap_or_default();
     Ok(QemuBlockGraph {
         memory: own_memory(&String::from_utf8_lossy(&maps)),
+        process: qemu_identity(root, vmid),
         ..answers.block_graph()
     })
 }
@@ -209,6 +210,7 @@ impl QemuAnswers {
             nodes: self.graph.names().map(str::to_owned).collect(),
             unused: unused.collect(),
             memory: Vec::new(),
+            process: None,
         }
     }
 

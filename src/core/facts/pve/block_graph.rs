@@ -1,6 +1,7 @@
 //! A running VM's status and block graph, as QEMU reports them.
 
 use crate::facts::krbd::holders;
+use crate::facts::process::ProcessIdentity;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::DriveState;
 use crate::rbd::spec::Spec;
@@ -26,6 +27,8 @@ pub struct QemuBlockGraph {
     pub unused: Vec<Unused>,
     /// The memory of QEMU's process, without the guest's.
     pub memory: Vec<Range<u64>>,
+    /// QEMU's process, if it could be read.
+    pub process: Option<ProcessIdentity>,
 }
 
 /// A drive of a VM and its backing storage.
@@ -105,9 +108,9 @@ pub struct BlockJob {
 }
 
 impl QemuBlockGraph {
-    /// Whether a client of Ceph is this QEMU's own, by the cookie of its watch: librbd's is an
-    /// address in its process.
-    pub fn has_client(&self, cookie: u64) -> bool {
+    /// Whether a client of Ceph may be this QEMU's own, by the cookie of its watch: librbd's is an
+    /// address in its process. Another program's cookie can lie in QEMU's memory by chance.
+    pub fn may_have_client(&self, cookie: u64) -> bool {
         self.memory.iter().any(|piece| piece.contains(&cookie))
     }
 

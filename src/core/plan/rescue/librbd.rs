@@ -12,6 +12,7 @@ use crate::base::reading::Reading;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::ceph::image_meta::GuestClient;
 use crate::facts::lock_owner::blocklist_of;
 use crate::facts::pve::block_graph::{JOB, QemuDrive};
 use crate::facts::pve::guest::{RbdDriver, Role};
@@ -58,9 +59,10 @@ fn fenced<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> Result<Option<Fenced<'a
         return Err(RescueRefusal::of(disk, why, Instead::Again));
     };
     let entry = |address: &str| entry_of(address, blocklist);
-    let has_client = watchers
-        .iter()
-        .any(|watch| machine.has_client(watch.cookie) && entry(&watch.address).is_none());
+    let has_client = watchers.iter().any(|watch| {
+        is_qemus_client(scene, disk, &watch.address, watch.cookie)
+            && entry(&watch.address).is_none()
+    });
     let has_job = machine.jobs.iter().any(|job| job.id.strip_prefix(JOB) == Some(&disk.disk.key));
     let is_reopened = has_client && !has_job;
     let owner = if let [owner] = &lock.lockers[..] { Some(owner) } else { None };
@@ -69,7 +71,9 @@ fn fenced<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> Result<Option<Fenced<'a
     let is_of_owner =
         |step: &&NewClient| owner.is_some_and(|owner| same_client(&step.dead, &owner.address));
     let replaced: Vec<&NewClient> = replaced(scene, disk).filter(is_of_owner).collect();
-    let is_own = |owner: &Locker| owner.watch().is_some_and(|cookie| machine.has_client(cookie));
+    let is_own = |owner: &Locker| {
+        owner.watch().is_some_and(|cookie| is_qemus_client(scene, disk, &owner.address, cookie))
+    };
     let is_dead = |owner: &&Locker| {
         !replaced.is_empty() || (entry(&owner.address).is_some() && is_own(owner))
     };
@@ -95,6 +99,32 @@ fn fenced<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> Result<Option<Fenced<'a
             Err(RescueRefusal::of(disk, doubt.why(), Instead::Restart))
         }
     }
+}
+
+/// Whether the client with this address and watch cookie is the one that QEMU has for a disk.
+pub(super) fn is_qemus_client(
+    scene: &Scene<'_>,
+    disk: &DiskFacts,
+    address: &str,
+    cookie: u64,
+) -> bool {
+    scene.machine.may_have_client(cookie)
+        && recorded_client(scene, disk).is_none_or(|own| same_client(&own.address, address))
+}
+
+/// Returns the client that the image's record names for this QEMU, unless QEMU may have another one
+/// by now. Neither a rescue nor a hot-plug updates the record.
+fn recorded_client<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> Option<&'a GuestClient> {
+    let facts = disk.facts()?;
+    let record = facts.records()?.client_of(&facts.id)?;
+    let is_of_this_qemu = record.process.as_ref()? == scene.machine.process.as_ref()?;
+    if !is_of_this_qemu || replaced(scene, disk).next().is_some() {
+        return None;
+    }
+    // The client of a disk that was unplugged neither watches the image nor is fenced.
+    let watches = facts.watchers.known()?.iter().any(|watcher| record.is(watcher));
+    let is_fenced = entry_of(&record.address, blocklist_of(scene.survey, disk)?).is_some();
+    (watches || is_fenced).then_some(record)
 }
 
 impl Fenced<'_> {
@@ -138,7 +168,9 @@ impl Fenced<'_> {
         let mut disk = self.disk.clone();
         if let Some(ImageReading::Found(facts)) = &mut disk.reading {
             if let Reading::Known(watchers) = &mut facts.watchers {
-                watchers.retain(|watch| !scene.machine.has_client(watch.cookie));
+                watchers.retain(|watch| {
+                    !is_qemus_client(scene, self.disk, &watch.address, watch.cookie)
+                });
             }
             match &mut facts.lock {
                 Reading::Known(lock) if lock.set_by_hand().is_none() => lock.lockers.clear(),

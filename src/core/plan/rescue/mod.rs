@@ -37,7 +37,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::plan::rescue::disk_swap::{Reopen, Swap};
-use crate::plan::rescue::librbd::{Fenced, fenced_disks};
+use crate::plan::rescue::librbd::{Fenced, fenced_disks, is_qemus_client};
 use crate::rbd::action::{Action, Change, Target};
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::BlocklistEntry;
@@ -529,7 +529,7 @@ fn is_unchanged(scene: &Scene<'_>, disk: &DiskFacts) -> Result<(), RescueRefusal
         RbdDriver::Krbd => {
             mapped.iter().any(|mapping| same_client(&mapping.client_address, &watcher.address))
         }
-        RbdDriver::Librbd => scene.machine.has_client(watcher.cookie),
+        RbdDriver::Librbd => is_qemus_client(scene, disk, &watcher.address, watcher.cookie),
     };
     let Some(own) = watchers.iter().find(is_own) else {
         return no(LOST, Instead::Restart);
