@@ -220,7 +220,11 @@ impl Cluster {
         if self.writes(start.vmid, id) {
             let mut dead = ceph.watchers(id, start.begun).filter(is_dead);
             start.delays.extend(dead.any(|it| !is_own(&it)).then_some(Delay::DeadWatch));
-            let has_exited = |it: &Handle| ceph.clients[it.client].host == node;
+            // A script leaves no record, and only a librbd disk's lock is left to QEMU.
+            let has_exited = |it: &Handle| {
+                let client = &ceph.clients[it.client];
+                client.host == node && !(by_kernel && client.program == Program::Script)
+            };
             start.traits.extend(owner.filter(has_exited).map(|_| "locks of a dead QEMU or boot"));
             start.delays.extend(owner.filter(|it| !has_exited(it)).map(|_| Delay::SecondCheck));
         }
