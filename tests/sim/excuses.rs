@@ -55,7 +55,7 @@ pub const RECORD_LOST: Excuse = excuse(1, "features stay off because their recor
 pub const BUSY_CALLED_DEAD: Excuse = excuse(1, "a busy device is reported as dead");
 pub const REPAIR_LEFT_OUT: Excuse =
     excuse(269, "a start leaves out a repair that it does not need");
-pub const UNKNOWN_READER: Excuse = excuse(10_482, "a safe start is refused for an unknown reader");
+pub const UNKNOWN_READER: Excuse = excuse(10_492, "a safe start is refused for an unknown reader");
 
 // Boots. `boots/invariants.rs` explains each.
 pub const TRIES_USED_UP: Excuse = excuse(1_930, "a guest stays down after its last try");
