@@ -12,7 +12,7 @@ use super::watch::Watcher;
 use crate::common::guest::{READ_BACK, Started, TOOLS, USUAL, rom};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use crate::common::permit::{ForQemu, with_permit};
-use crate::common::{HANG, Lab, succeed, unique, wait_until};
+use crate::common::{HANG, Lab, Writer, succeed, unique, wait_until};
 use crate::examples::faults;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -649,6 +649,11 @@ fn what_is_not_safe_is_refused() {
     assert!(healthy.code == 0 && healthy.stdout.contains("nothing to do"), "{healthy:#?}");
     guest.fence_until_paused();
     let other = guest.node.lab.writer(&guest.images[0]);
+    assert_refused_for_writer(&guest, other);
+}
+
+/// Asserts that `rescue` refuses while another client writes to the first disk, and after its end.
+fn assert_refused_for_writer(guest: &Guest, other: Writer) {
     guest.assert_refused("others may have written since");
     // The lock's last owner is now dead and blocklisted too, but it is not the guest's client.
     let owner = guest.node.lab.rbd_json(&["lock", "ls", &guest.images[0]])[0]["address"].clone();

@@ -1,6 +1,6 @@
 //! `rescue` knows QEMU's client by the record that the hook leaves on the image.
 
-use super::Guest;
+use super::{Guest, assert_refused_for_writer};
 use crate::common::guest::USUAL;
 use std::fs;
 
@@ -36,11 +36,7 @@ fn a_writer_whose_cookie_lies_in_qemus_memory_is_not_taken_for_qemu() {
     guest.fence_until_paused();
     let other = guest.node.lab.writer(&guest.images[0]);
     overlap_memory(&guest, &other.pid());
-    guest.assert_refused("others may have written since");
-    let owner = guest.node.lab.rbd_json(&["lock", "ls", &guest.images[0]])[0]["address"].clone();
-    other.kill();
-    guest.node.lab.ceph(&["osd", "blocklist", "add", owner.as_str().unwrap()]);
-    guest.assert_refused("others may have written since");
+    assert_refused_for_writer(&guest, other);
 }
 
 #[test]
