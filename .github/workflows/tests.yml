@@ -42,7 +42,8 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - run: cargo build --locked --all-targets --test ceph --test kernel
+      - run: cargo build --locked --all-targets
+      - run: cargo build --locked --test ceph --test kernel
 
   tests:
     runs-on: ubuntu-24.04
