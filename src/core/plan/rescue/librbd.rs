@@ -11,7 +11,7 @@
 use crate::base::reading::Reading;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::last_writer::{self, WriterDoubt};
-use crate::facts::ceph::image::ImageReading;
+use crate::facts::ceph::image::{ImageFacts, ImageReading};
 use crate::facts::ceph::image_meta::GuestClient;
 use crate::facts::lock_owner::blocklist_of;
 use crate::facts::pve::block_graph::{JOB, QemuDrive};
@@ -58,6 +58,10 @@ fn fenced<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> Result<Option<Fenced<'a
         let why = "it is not known whether its client is on the blocklist";
         return Err(RescueRefusal::of(disk, why, Instead::Again));
     };
+    if is_record_unknown(scene, facts) {
+        let why = "it is not known which Ceph client is QEMU's";
+        return Err(RescueRefusal::of(disk, why, Instead::Again));
+    }
     let entry = |address: &str| entry_of(address, blocklist);
     let has_client = watchers.iter().any(|watch| {
         is_qemus_client(scene, disk, &watch.address, watch.cookie)
@@ -110,6 +114,17 @@ pub(super) fn is_qemus_client(
 ) -> bool {
     scene.machine.may_have_client(cookie)
         && recorded_client(scene, disk).is_none_or(|own| same_client(&own.address, address))
+}
+
+/// Whether the image's record could not be read, or could not be compared with QEMU's process.
+fn is_record_unknown(scene: &Scene<'_>, facts: &ImageFacts) -> bool {
+    match &facts.records {
+        Some(Reading::Unknown(_)) => true,
+        Some(Reading::Known(records)) => {
+            records.client_of(&facts.id).is_some() && scene.machine.process.is_none()
+        }
+        None => false,
+    }
 }
 
 /// Returns the client that the image's record names for this QEMU, unless QEMU may have another one

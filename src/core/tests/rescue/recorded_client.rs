@@ -2,6 +2,7 @@
 //! the two clients apart.
 
 use super::*;
+use crate::base::reading::Failure;
 
 const OTHERS: &str = "others may have written";
 
@@ -52,4 +53,24 @@ fn an_outdated_record_prevents_no_rescue() {
     case.machine.process.as_mut().unwrap().started += 1;
     assert_eq!(case.words(), [OPEN, RESUME], "the record is of an earlier QEMU");
     assert_eq!(recorded(reopened(), DEAD).words(), [RESUME], "a rescue has replaced the client");
+}
+
+const UNKNOWN: &str = "not known which Ceph client is QEMU's";
+
+#[test]
+fn a_record_that_cannot_be_read_allows_no_step() {
+    for mut case in [Case::of_librbd(), timed_out()] {
+        let failure = Failure::new("read the marks", "timed out");
+        case.own_disk()["marks"] = json!({ "unknown": failure });
+        case.assert_refused(UNKNOWN, Instead::Again);
+    }
+}
+
+#[test]
+fn a_record_that_may_be_of_this_qemu_allows_no_step() {
+    let mut case = recorded(Case::of_librbd(), DEAD);
+    case.machine.process = None;
+    case.assert_refused(UNKNOWN, Instead::Again);
+    case.own_disk()["marks"] = json!({ "known": {} });
+    assert_eq!(case.words(), [OPEN, RESUME], "without a record, the process does not matter");
 }
