@@ -248,6 +248,13 @@ fn url(node: &Node, image: &str) -> String {
     format!("rbd:{image}:conf={}:id=admin:keyring={}", node.lab.conf(), node.lab.keyring("admin"))
 }
 
+/// Fills an image of 8 MiB with data that no copy can skip. `rbd bench` repeats one random byte,
+/// which may be zero.
+fn fill(node: &Node, image: &str) {
+    let mut write = Command::new("qemu-io");
+    succeed(write.args(["-f", "raw", "-c", "write -P 1 0 8M", &url(node, image)]));
+}
+
 /// A node that refuses a start instead of waiting for a client.
 fn node_on(lab: Lab) -> Node {
     let node = Node::on(lab);
@@ -458,7 +465,7 @@ fn neither_a_manual_lock_nor_a_non_primary_image_stops_a_reader() {
 fn the_copy_of_a_snapshot_stops_no_start_and_hides_no_writer() {
     let (node, image) = node_with_image(DEFAULT);
     let snapshot = format!("{image}@nightly");
-    node.lab.rbd(&["bench", "--io-type=write", "--io-size=4M", "--io-total=8M", &image]);
+    fill(&node, &image);
     node.lab.rbd(&["snap", "create", &snapshot]);
     let mut convert = Command::new("qemu-img");
     convert.args(["convert", "-r", "1k", "-f", "raw", &url(&node, &snapshot)]);
@@ -481,7 +488,7 @@ fn the_copy_of_a_snapshot_stops_no_start_and_hides_no_writer() {
 fn a_guest_starts_during_a_flatten_or_a_migration() {
     let (node, parent) = (node_on(Lab::own(&["--watch-timeout", "900"])), new_name());
     node.lab.rbd(&["create", "--size=8M", "--object-size=16K", &parent]);
-    node.lab.rbd(&["bench", "--io-type=write", "--io-size=4M", "--io-total=8M", &parent]);
+    fill(&node, &parent);
     let (snapshot, clone, moved) = (format!("{parent}@base"), new_name(), new_name());
     node.lab.rbd(&["copy", &parent, &moved]);
     node.lab.rbd(&["migration", "prepare", &moved]);

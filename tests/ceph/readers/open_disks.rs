@@ -1,6 +1,8 @@
 //! What a process has open may differ from its guest's config and from its own command line.
 
-use super::{Job, Open, SETTINGS, Vm, new_name, node_with_image, signal, url, writers_record};
+use super::{
+    Job, Open, SETTINGS, Vm, fill, new_name, node_with_image, signal, url, writers_record,
+};
 use crate::common::node::{DEFAULT, alarms, finding};
 use crate::common::{HANG, succeed, wait_until};
 use crate::watch::{Watcher, watchers};
@@ -50,7 +52,7 @@ impl Vm<'_> {
     fn filled_image(&self) -> String {
         let image = new_name();
         self.node.image(&image, DEFAULT);
-        self.node.lab.rbd(&["bench", "--io-type=write", "--io-size=4M", "--io-total=8M", &image]);
+        fill(self.node, &image);
         image
     }
 }
