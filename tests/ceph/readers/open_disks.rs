@@ -1,8 +1,6 @@
 //! What a process has open may differ from its guest's config and from its own command line.
 
-use super::{
-    Job, Open, SETTINGS, Vm, fill, new_name, node_with_image, signal, url, writers_record,
-};
+use super::{Job, Open, Vm, fill, new_name, node_with_image, signal, url, writers_record};
 use crate::common::node::{DEFAULT, alarms, finding};
 use crate::common::{HANG, succeed, wait_until};
 use crate::watch::{Watcher, watchers};
@@ -182,14 +180,14 @@ fn no_disk_is_called_dead_because_qemu_was_not_asked() {
     node.image(&other, DEFAULT);
     // Nothing listens on this port.
     node.storage(&pool, &format!("pool {pool}; monhost 127.0.0.1:1"));
-    node.append(SETTINGS, "connect_timeout: 2\n");
     let edited = format!("scsi0: ceph-librbd:{}\n", other.trim_start_matches("rbd/"));
     node.vm(vm.vmid, &format!("{edited}scsi1: {pool}:vm-{}-disk-1\n", vm.vmid));
     let report = node.check(vm.vmid);
     let is_about_edit = |code: &&str| ["disk-dead", "disk-dropped"].contains(code);
     assert_eq!(alarms(&report).into_iter().find(is_about_edit), None, "{report:#}");
     node.vm(vm.vmid, &edited);
-    assert_eq!(alarms(&node.check(vm.vmid)), ["disk-dropped"]);
+    let report = node.check(vm.vmid);
+    assert_eq!(alarms(&report), ["disk-dropped"], "{report:#}");
 }
 
 /// A backup puts a filter on top of the drive, and QEMU opens that filter for writing.
