@@ -69,7 +69,8 @@ fn create_client(connection: &Connection, deadline: Duration) -> Result<Cluster,
     let cluster = Cluster::create(&connection.user)?;
     configure(&cluster, connection, deadline)?;
     refuse_fatal_options(&cluster, connection, connection.conf.as_deref().unwrap_or(DEFAULT_CONF))?;
-    // ceph.conf and Ceph's defaults can name further files with keys.
+    // ceph.conf and Ceph's defaults can name further files with keys. librados loads them while it
+    // is being configured, so this check names a huge one but cannot keep it out of memory.
     for option in ["keyring", "keyfile"] {
         refuse_too_large(&cluster.option(option).unwrap_or_default())?;
     }
@@ -145,8 +146,8 @@ pub fn refuse_fatal_conf(path: Option<&str>) -> Result<(), Failure> {
     refuse_fatal_text(path, Origin::Conf)
 }
 
-/// Reads a file that librados is about to read without any limit. `None` if it cannot be read,
-/// which librados then reports.
+/// Reads a file that librados reads without any limit. `None` if it cannot be read, which librados
+/// then reports.
 fn read_unless_too_large(path: &str) -> Result<Option<Vec<u8>>, Failure> {
     match read_config(path) {
         // The limit is ours, so this says nothing about whether the guest can start.
