@@ -504,7 +504,9 @@ fn a_guest_starts_during_a_flatten_or_a_migration() {
         vm.assert_allowed(&vm.hook("pre-start"));
         let seen = finding(&node.check(vm.vmid), "in-use-allowed")["detail"].to_string();
         assert!(seen.contains(&format!("it is `rbd {words}`")), "{seen}");
-        vm.run_qemu(Open::Writing);
+        // QEMU cannot exit while its first write waits for the frozen job, so it must not be
+        // restarted. Its place in memory does not matter, because no hook runs beside it.
+        vm.run_qemu_until(Open::Writing, |qemu| qemu, |_| true);
         signal(job.0.id(), Signal::SIGCONT);
         vm.writes();
         assert!(job.0.wait().unwrap().success(), "{words}");
