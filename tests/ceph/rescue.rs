@@ -3,7 +3,9 @@
 
 mod advice;
 mod caches;
+mod modes;
 mod object_map;
+mod other_host;
 mod outage;
 mod recorded_client;
 
@@ -75,6 +77,11 @@ impl Guest {
 
     /// Starts QEMU, and waits until the guest writes.
     fn boot(&self, storage: &str, how: Started) {
+        self.boot_with(self.qemu(storage, how));
+    }
+
+    /// Returns the command that starts the guest's QEMU.
+    fn qemu(&self, storage: &str, how: Started) -> Command {
         let Self { node, vmid, images, efi } = self;
         // Build the image path the way Proxmox VE passes it to QEMU
         // (`PVE::Storage::RBDPlugin::path`).
@@ -98,9 +105,13 @@ impl Guest {
             .arg(rom())
             .args([form, cache, errors]);
         qemu.arg(format!("efidisk0={}", url(efi))).args(images.iter().map(url));
+        qemu
+    }
+
+    fn boot_with(&self, mut qemu: Command) {
         succeed(&mut qemu);
         let process = format!("/proc/{}", self.pid().unwrap());
-        std::os::unix::fs::symlink(&process, node.path(&process)).unwrap();
+        std::os::unix::fs::symlink(&process, self.node.path(&process)).unwrap();
         // The test guest never uses the EFI disk, but real firmware writes to it at every boot.
         let write = json!({ "command-line": "qemu-io drive-efidisk0 \"write 0 4k\"" });
         assert_eq!(self.ask("human-monitor-command", write), "");

@@ -36,6 +36,24 @@ impl Link {
     }
 }
 
+/// Runs `body` on a node behind a link to a Ceph of its own, which is the [`Lab::shared`] there.
+/// For that, the test with this `name` runs a second time, in the link's network namespace.
+pub fn run_behind_link(name: &str, words: &[&str], body: impl FnOnce()) {
+    const ON_THE_NODE: &str = "RBD_PREFLIGHT_TEST_BEHIND_LINK";
+    if std::env::var_os(ON_THE_NODE).is_some() {
+        // This fails outside the link's namespace, before the test changes the network.
+        succeed(Command::new("ip").args(["link", "show", "slow0"]));
+        return body();
+    }
+    let lab = Link::lab();
+    let link = Link::to(&lab, words);
+    let mut copy = Command::new(std::env::current_exe().unwrap());
+    copy.args(["--include-ignored", "--nocapture", name]);
+    copy.env(ON_THE_NODE, "1").env("RBD_PREFLIGHT_LAB", lab.directory());
+    let output = succeed(&mut link.within(&copy));
+    assert!(output.contains(" 1 passed"), "{output}");
+}
+
 /// Wraps `command` so that it runs in Ceph's own network namespace.
 pub fn beside_ceph(lab: &Lab, command: &Command) -> Command {
     let mut inside = tool("ceph");

@@ -6,14 +6,12 @@ use crate::plan::assessment::GuestReport;
 use crate::plan::order::plan;
 use crate::rbd::action::Change;
 use crate::rbd::findings::Advice;
-use crate::settings::Mode;
 use crate::settings::policy::Policy;
 
 /// Returns how to allow repairs, if `mode: repair` would make a change that the guest's mode
 /// forbids. An ordinary map does not count, because Proxmox VE makes it too.
 pub fn how_to_allow(report: &GuestReport, policy: &Policy) -> Option<Advice> {
-    let lift = |mode| if policy.skips(mode) { mode } else { Mode::Repair };
-    let repairing = policy.clone().with_disk_modes(lift);
+    let repairing = policy.as_if_repairing();
     if repairing == *policy {
         return None;
     }

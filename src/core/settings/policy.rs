@@ -110,6 +110,13 @@ impl Policy {
         self.clone().with_disk_modes(|mode| if mode == Mode::Report { Mode::Repair } else { mode })
     }
 
+    /// Returns the same policy with `mode: repair` for each disk that this run reads. It is for
+    /// finding out what the mode withholds, never for doing it.
+    #[must_use]
+    pub fn as_if_repairing(&self) -> Self {
+        self.clone().with_disk_modes(|mode| if self.skips(mode) { mode } else { Mode::Repair })
+    }
+
     /// Whether this run leaves out a guest or a disk that has this mode.
     pub fn skips(&self, mode: Mode) -> bool {
         mode == Mode::Off || mode == Mode::Report && self.is_acting

@@ -2,6 +2,8 @@
 //! tests need neither Ceph nor QEMU.
 
 mod conditions;
+mod modes;
+mod other_host;
 mod recorded_client;
 
 use crate::facts::pve::block_graph::{BlockJob, QemuBlockGraph, QemuDrive};

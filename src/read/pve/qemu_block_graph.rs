@@ -4,6 +4,7 @@ use crate::base::reading::Failure;
 use crate::facts::pve::block_graph::{BlockJob, JOB, QemuBlockGraph, QemuDrive, Unused};
 use crate::facts::pve::qemu::DriveState;
 use crate::rbd::spec::Spec;
+use crate::read::node_addresses::own_addresses;
 use crate::read::open_purpose::holds_name;
 use crate::read::pve::block_options::blockdevs;
 use crate::read::pve::io_error_status::ask_disks;
@@ -46,6 +47,7 @@ pub fn read_block_graph(
     Ok(QemuBlockGraph {
         memory: own_memory(&String::from_utf8_lossy(&maps)),
         process: qemu_identity(root, vmid),
+        interfaces: own_addresses(root).ok(),
         ..answers.block_graph()
     })
 }
@@ -211,6 +213,7 @@ impl QemuAnswers {
             unused: unused.collect(),
             memory: Vec::new(),
             process: None,
+            interfaces: None,
         }
     }
 

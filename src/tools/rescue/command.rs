@@ -24,10 +24,10 @@ pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
     let session = open(root, vmid)?;
     let title = text::title(&session.guest);
     let scene = RescueScene::take(&session)?;
-    let steps = scene.steps(&session).map_err(|refusal| refused(vmid, &refusal))?;
+    let steps = scene.steps(&session).map_err(|refusal| refused(&session, &refusal))?;
     if steps.is_empty() {
         if let Some(refusal) = unlocked(&scene.survey) {
-            return Err(refused(vmid, &refusal));
+            return Err(refused(&session, &refusal));
         }
         outln!("{title}: none of its disks has a dead Ceph client; nothing to do");
         return Ok(Exit::Ready);
@@ -45,7 +45,7 @@ pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
         RescueOutcome::Done => {
             tell(&format!("{title} is running, and all its disks have working Ceph clients"))
         }
-        RescueOutcome::Refused(refusal) => return Err(refused(vmid, &refusal)),
+        RescueOutcome::Refused(refusal) => return Err(refused(&session, &refusal)),
     }
     Ok(Exit::Ready)
 }
@@ -64,10 +64,10 @@ fn question(title: &str, status: &str, steps: &[RescueStep]) -> String {
     format!("{state}\n\nThis will be done:\n{}", steps.collect::<String>())
 }
 
-fn refused(vmid: u32, refusal: &RescueRefusal) -> anyhow::Error {
+fn refused(session: &GuestSession, refusal: &RescueRefusal) -> anyhow::Error {
     let RescueRefusal { disk, why, instead } = refusal;
     let disk = disk.as_ref().map(|disk| format!("{disk}: ")).unwrap_or_default();
-    let vmid = vmid.to_string();
+    let vmid = session.guest.vmid.to_string();
     let source = format!("rescue {vmid} --dry-run");
     let advice = match instead {
         Instead::Migrate => Advice::MigrateInstead { vmid },
@@ -80,6 +80,10 @@ fn refused(vmid: u32, refusal: &RescueRefusal) -> anyhow::Error {
         }
         Instead::Wait => Advice::WaitForReconnect,
         Instead::Again => Advice::RescueAgain,
+        Instead::AllowRepairs => {
+            let allow = session.policy.repair_setting.advice(session.guest.vmid).text();
+            Advice::AllowAndRun { allow, command: "rescue".to_owned(), vmid }
+        }
         Instead::LeaveBackup => Advice::LeaveBackupRunning,
     };
     let instead = advice.text();
@@ -108,7 +112,8 @@ pub fn begin_resume(root: &Root, vmid: u32) {
 /// Whether the guest was resumed.
 fn resume(root: &Root, vmid: u32) -> Result<bool> {
     let session = open(root, vmid)?;
-    // The settings only restrict automatic resumes. A manual `rescue` still works.
+    // An automatic resume needs `mode: repair`. In `report` and `check`, a manual `rescue` still
+    // resumes a guest after a timeout, but it gives no fenced disk a new client.
     let allow = |disk: &Disk| session.policy.allow(&disk.storage).map_err(Error::msg);
     session.guest.disks.iter().try_for_each(allow)?;
     let scene = RescueScene::take(&session)?;

@@ -3,7 +3,7 @@
 use super::Guest;
 use crate::advice::paste;
 use crate::common::guest::USUAL;
-use crate::common::link::{Link, beside_ceph};
+use crate::common::link::{beside_ceph, run_behind_link};
 use crate::common::node::{codes, finding};
 use crate::common::{HANG, Lab, succeed, wait_until};
 use crate::watch::Watcher;
@@ -14,9 +14,6 @@ use std::time::{Duration, Instant};
 const OUTAGE: Duration = Duration::from_secs(145);
 const ADVISED_WAIT: Duration = Duration::from_secs(300);
 const ADVICE: &str = "until Ceph has been reachable for five minutes";
-
-/// Is set for the copy of the test that runs in the node's network namespace.
-const ON_THE_NODE: &str = "RBD_PREFLIGHT_TEST_BEHIND_LINK";
 
 /// Runs `ip rule` at both ends of the link.
 fn rule(lab: &Lab, words: &str) {
@@ -43,21 +40,10 @@ fn rules_for_connections() -> Vec<String> {
 #[test]
 #[ignore = "nightly: tests/run slow"]
 fn a_guest_is_given_time_to_reconnect_after_dropped_packets() {
-    if std::env::var_os(ON_THE_NODE).is_some() {
-        return follow_the_advice();
-    }
-    let lab = Link::lab();
-    let link = Link::to(&lab, &["0"]);
-    let mut copy = Command::new(std::env::current_exe().unwrap());
-    copy.args(["--ignored", "--nocapture", "a_guest_is_given_time_to_reconnect"]);
-    copy.env(ON_THE_NODE, "1").env("RBD_PREFLIGHT_LAB", lab.directory());
-    let output = succeed(&mut link.within(&copy));
-    assert!(output.contains("1 passed"), "{output}");
+    run_behind_link("a_guest_is_given_time_to_reconnect", &["0"], follow_the_advice);
 }
 
 fn follow_the_advice() {
-    // This fails outside the link's namespace, before any rule is changed.
-    succeed(Command::new("ip").args(["link", "show", "slow0"]));
     let guest = Guest::start(1, USUAL);
     let (node, vmid, lab) = (&guest.node, guest.vmid, &guest.node.lab);
     let of_qemu = rules_for_connections();

@@ -13,7 +13,7 @@ fn recorded_guest() -> Guest {
 }
 
 /// Shows the tool a QEMU that also has memory wherever another process has some.
-fn overlap_memory(guest: &Guest, other_pid: &str) {
+pub fn overlap_memory(guest: &Guest, other_pid: &str) {
     let real = format!("/proc/{}", guest.pid().unwrap());
     let shown = guest.node.path(&real);
     fs::remove_file(&shown).unwrap();

@@ -5,6 +5,8 @@ use crate::facts::process::ProcessIdentity;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::DriveState;
 use crate::rbd::spec::Spec;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::ops::Range;
 
 /// The name prefix of this tool's block jobs and nodes in QEMU.
@@ -29,6 +31,8 @@ pub struct QemuBlockGraph {
     pub memory: Vec<Range<u64>>,
     /// QEMU's process, if it could be read.
     pub process: Option<ProcessIdentity>,
+    /// The addresses of this node's interfaces other than the loopback, if they could be read.
+    pub interfaces: Option<BTreeSet<IpAddr>>,
 }
 
 /// A drive of a VM and its backing storage.

@@ -22,7 +22,7 @@ use crate::plan::rescue::{
     Instead, NewClient, RescueRefusal, RescueStep, Scene, lock_can_be_broken, replaced,
     stays_fenced, target_of, usable,
 };
-use crate::rbd::address::same_client;
+use crate::rbd::address::{host_of, same_client};
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::lock::Locker;
 
@@ -112,8 +112,27 @@ pub(super) fn is_qemus_client(
     address: &str,
     cookie: u64,
 ) -> bool {
-    scene.machine.may_have_client(cookie)
-        && recorded_client(scene, disk).is_none_or(|own| same_client(&own.address, address))
+    if !scene.machine.may_have_client(cookie) {
+        return false;
+    }
+    match recorded_client(scene, disk) {
+        Some(own) => same_client(&own.address, address),
+        None => !is_on_other_host(scene, disk, address),
+    }
+}
+
+/// Whether a client is known to be on another host. Each client of this node has the address of one
+/// of its interfaces or, behind NAT, the address at which Ceph sees this tool.
+fn is_on_other_host(scene: &Scene<'_>, disk: &DiskFacts, address: &str) -> bool {
+    let (Some(host), Some(interfaces), Some(cluster)) =
+        (host_of(address), &scene.machine.interfaces, scene.survey.cluster_facts(disk))
+    else {
+        return false;
+    };
+    if cluster.own_addresses.is_empty() {
+        return false;
+    }
+    !host.is_loopback() && !interfaces.contains(&host) && !cluster.is_of_this_node(address)
 }
 
 /// Whether the image's record could not be read, or could not be compared with QEMU's process.

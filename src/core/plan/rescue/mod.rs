@@ -114,6 +114,8 @@ pub enum Instead {
     Suspend,
     /// Retry once the obstacle has cleared or been fixed.
     Again,
+    /// Only the guest's mode is in the way.
+    AllowRepairs,
     /// The obstacle is a backup, whose end will power the guest off. Stopping it does that at once.
     LeaveBackup,
 }
@@ -189,6 +191,18 @@ impl DeadDisk<'_> {
 /// # Errors
 /// A step would not be safe. Nothing may be done then, and the guest stays as it is.
 pub fn steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
+    let refusal = match allowed_steps(scene) {
+        Ok(steps) => return Ok(steps),
+        Err(refusal) => refusal,
+    };
+    // Nobody should be told to allow repairs, only to be refused for another reason.
+    allowed_steps(&Scene { policy: &scene.policy.as_if_repairing(), ..*scene })?;
+    Err(RescueRefusal { instead: Instead::AllowRepairs, ..refusal })
+}
+
+/// Returns the steps that the scene's policy allows. A new client needs `mode: repair`, because it
+/// takes over the image's lock. A resume with the clients that the guest has does not.
+fn allowed_steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
     is_running_vm(scene.survey)?;
     // A paused guest uses its disks as little as a stopped one, so the rules for that one hold.
     let mut survey = scene.survey.clone();
@@ -259,8 +273,9 @@ pub fn unlocked(survey: &Survey) -> Option<RescueRefusal> {
         ));
     }
     let why = "its client has lost its watch on the image. If this node was cut off from Ceph in \
-        the last five minutes, wait that long and run this command again. Otherwise the guest \
-        writes without a lock, and others may have written since";
+        the last five minutes, wait that long and run this command again; that does not help if \
+        the storage's key was changed since the guest started. Otherwise the guest writes without \
+        a lock, and others may have written since";
     Some(RescueRefusal::of(first, why, Instead::Restart))
 }
 
