@@ -11,8 +11,9 @@
 # - A line might mean "do not touch" if it gives `mode` or `change` a wrong value, as in `mode: chek`. An unknown line
 # also counts if it has a word such as `off`, `no`, `not`, `never`, `only`, `disable`, `exclude` or `skip`. Text that is
 # not ASCII usually counts too, because it might say the same in another language.
-# - If one section sets `mode` twice, the lower one counts. From low to high, the modes are `off`, `report`, `check`
-# and `repair`. So to turn repairs on, edit the existing line instead of adding another.
+# - The name of a guest or a storage without a colon counts too, such as the 516 in `guests: {516, 517: {mode: off}}`.
+# - If one section sets `mode` twice, the more cautious mode counts, whichever comes first. The most cautious is `off`,
+# then `report`, `check` and `repair`. So to turn repairs on, edit the existing line instead of adding another.
 # - Write remarks as `#` comments. The tool does not know a key such as `note`, so `note: no backup` stops repairs
 # because of the word `no`. Do not rely on a remark to forbid changes, though. Write `mode: check` for that.
 # - While a file is not valid YAML, the tool repairs nothing, and uses the file's last valid version. It still obeys a
@@ -119,7 +120,8 @@
 #    mode: check
 
 # Settings for one guest, by its VMID. You can use every key above here, except `storages`. A file may have several
-# `guests` lines or blocks, even for the same guest. They are read as one section.
+# `guests` lines or blocks, even for the same guest. They are read as one section. Tools that load and write YAML keep
+# only the last of them, so use a single section if you edit the file with such a tool.
 #guests:
 #  100:
 #    deadline: 300

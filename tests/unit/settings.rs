@@ -726,3 +726,45 @@ fn an_upgrade_replaces_settings_that_nobody_has_edited() {
         assert_eq!(upgraded(&edited), edited);
     }
 }
+
+/// In YAML, `{100, 551: off}` gives only 551 a value.
+#[test]
+fn a_name_without_a_colon_forbids_changes_for_that_guest_or_storage_alone() {
+    for (text, may_be_changed) in [
+        ("guests: {100, 551: {mode: off}}", [false, true, false]),
+        ("guests: {551: {map: no}, '100'}", [false, true, true]),
+        ("guests: {100, 200}", [false, false, true]),
+        ("guests:\n  ? 100", [false, true, true]),
+        ("storages: {other, ceph: {mode: repair}}", [true, false, true]),
+        ("storages: {othr, ceph: {mode: repair}}", [true, false, true]),
+    ] {
+        let settings = SettingsNode::new().load(NODE_FILE, text);
+        let found = effects(&settings).map(|effect| effect.contains("features"));
+        assert_eq!(found, may_be_changed, "{text}");
+        let first = settings.problems()[0].to_string();
+        assert!(first.contains("has no colon") && first.ends_with("is changed"), "{first}");
+    }
+}
+
+#[test]
+fn an_empty_section_is_no_mistake() {
+    let usual = effects(&Settings::default());
+    for text in [
+        "guests:\n  100:\n  200: {}\n  551: ~\nstorages:\n  ceph:\n",
+        "guests: {100: , 200 : , '551': }\nstorages: {ceph: }\n",
+        "{\"guests\": {\"100\": null, \"\\x3200\": null}}\n",
+    ] {
+        let node = SettingsNode::new();
+        let settings = node.load(NODE_FILE, text);
+        assert_eq!((effects(&settings), settings.problems()), (usual.clone(), &[][..]), "{text}");
+    }
+    // The file is broken, first without a last valid version and then with one.
+    let valid = "guests:\n  100:\n  551:\n    mode: off\n";
+    let node = SettingsNode::new();
+    for _ in 0..2 {
+        let settings = node.load(NODE_FILE, &format!("{valid}deadline: '\n"));
+        assert_eq!(effects(&settings), ["refuses", "refuses", "off"]);
+        assert_eq!(settings.problems().len(), 1, "{:?}", settings.problems());
+        assert_eq!(node.load(NODE_FILE, valid).problems(), []);
+    }
+}

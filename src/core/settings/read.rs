@@ -319,6 +319,13 @@ impl<'d> Reader<'d> {
         section: &'d Node,
         known: &[&'static str],
     ) {
+        // `{516, 517: off}` may be meant for both, but YAML gives only 517 a value. Without a line,
+        // it is not known whether there is a colon.
+        if matches!(section.value, Value::Nothing) && key.line.is_some() && !key.has_colon {
+            let name = key.text();
+            let what = format!("`{name}` has no colon, and so no settings; write `{name}: {{…}}`");
+            return self.report(key, what, true);
+        }
         let Some(entries) = section.entries() else {
             return self.read_setting(keys, "mode", key, section);
         };
