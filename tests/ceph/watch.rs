@@ -1,6 +1,8 @@
 //! `watch` on a real Ceph, with real blocklist entries, lost watches and an unresponsive cluster.
 //! The kernel log and the kernel's mappings are faked with files in the node's tree.
 
+mod many_users;
+
 use super::rescue::Guest;
 use crate::common::guest::USUAL;
 use crate::common::node::{DEFAULT, Node, new_vmid};

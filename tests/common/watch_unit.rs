@@ -35,3 +35,10 @@ pub fn with_rights_of_the_unit(watch: &Command, drop_in: &str) -> Command {
     }
     command
 }
+
+/// Returns a limit that the unit sets, such as `TasksMax`. Memory is in MiB.
+pub fn limit(name: &str) -> Option<u64> {
+    let unit = include_str!("../../packaging/rbd-preflight-watch.service");
+    let value = unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
+    Some(value.trim_end_matches('M').parse().unwrap())
+}

@@ -32,4 +32,7 @@ mod upgrade;
 mod usage;
 mod vectors;
 mod watch;
+#[allow(dead_code)] // only a part is used here
+#[path = "../common/watch_unit.rs"]
+mod watch_unit;
 mod would_act;

@@ -1226,3 +1226,15 @@ fn each_code_has_a_name_and_a_message_id_of_its_own() {
     assert_eq!((names.len(), ids.len()), (11, 11));
     assert!(ids.iter().all(|id| id.len() == 32 && id.chars().all(|c| c.is_ascii_hexdigit())));
 }
+
+/// librados aborts the process if it cannot start a thread.
+#[test]
+fn the_unit_has_room_for_twice_what_thirty_users_were_measured_to_need() {
+    let costs = include_str!("../../docs/costs.md");
+    let figures = regex::Regex::new(r"(\d+) threads, (\d+) MiB of memory and (\d+) open files");
+    let (_, measured) = figures.unwrap().captures(costs).unwrap().extract::<3>();
+    for (name, measured) in ["TasksMax", "MemoryMax", "LimitNOFILE"].into_iter().zip(measured) {
+        let needed = 2 * measured.parse::<u64>().unwrap();
+        assert!(crate::watch_unit::limit(name) >= Some(needed), "{name} must be {needed} or more");
+    }
+}
