@@ -5,7 +5,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::keyring::{KeyType, Keyring, read_key};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::keyring::KeyringFacts;
-use crate::read::pve::keyring::{KeyringPattern, accepts};
+use crate::read::pve::keyring::{KeyringPattern, accepts, accepts_aes256k};
 use crate::sys::limited_read::read_config;
 use std::io::ErrorKind;
 use std::time::UNIX_EPOCH;
@@ -40,7 +40,8 @@ pub fn keyring_facts(connection: &Connection, check: &KeyringPattern) -> Option<
             (Reading::Unknown(failure.clone()), Reading::Unknown(failure))
         }
     };
-    Some(KeyringFacts { content, accepted })
+    let accepts_aes256k = check.known().is_some_and(accepts_aes256k);
+    Some(KeyringFacts { content, accepted, accepts_aes256k })
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
         .collect();
     let more: usize = cannot.iter().skip(REASONS).map(Vec::len).sum();
     if more > 0 {
-        reasons.push(format!("{more} more"));
+        reasons.push(count(more, "more guest"));
     }
     if !reasons.is_empty() {
         out += &format!(" Cannot start: {}.", reasons.join("; "));
@@ -140,14 +140,14 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
         out += &format!(" May map a disk through a dead kernel client: {guests}; {advice}.");
     }
     if unchecked > 0 {
-        out += &format!(" Not checked (mode: off): {unchecked}.");
+        out += &format!(" Not checked (mode: off): {}.", count(unchecked, "guest"));
     }
     let reported = reports.iter().filter(|it| it.finding(Code::ReportOnly).is_some()).count();
     if reported > 0 {
-        out += &format!(" The hook would not act (mode: report): {reported}.");
+        out += &format!(" The hook would not act (mode: report): {}.", count(reported, "guest"));
     }
     if unknown > 0 {
-        out += &format!(" Not known: {unknown}.");
+        out += &format!(" Not known: {}.", count(unknown, "guest"));
     }
     plain(&out)
 }

@@ -282,3 +282,50 @@ fn what_rbd_prints_of_a_key_goes_nowhere() {
     );
     assert_no_key(&node, &runs, &[AES256K, &aes(&lab)]);
 }
+
+/// A new cluster from the ISO of Proxmox VE 9.2: Ceph's key is of type aes256k, which the installed
+/// check of keyrings does not know.
+#[test]
+fn a_key_that_only_an_upgrade_makes_acceptable_gets_no_rewrite() {
+    let key = Lab::shared().ceph(&["auth", "get-key", "client.vms"]);
+    if !key.starts_with("Ag") {
+        crate::common::not_tested("the advice for a key of type aes256k needs Ceph 20");
+        return;
+    }
+    let (node, vmid) = (Node::new(), new_vmid());
+    node.storage("new", "pool rbd; username vms");
+    node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
+    node.vm(vmid, &format!("scsi0: new:vm-{vmid}-disk-0\n"));
+    let write = |caps: &str| {
+        node.write(
+            "/etc/pve/priv/ceph/new.keyring",
+            &format!("[client.vms]\n{caps}\tkey = {key}\n"),
+        );
+    };
+    let advice = || {
+        let doctor: Value = serde_json::from_str(&node.run(["doctor", "--json"]).stdout).unwrap();
+        let mut checks = doctor["checks"].as_array().unwrap().iter();
+        let of_doctor = &checks.find(|check| check["name"] == "key:new").unwrap()["remedy"];
+        let of_check = &finding(&node.check(vmid), "keyring-refused-by-pve")["remedy"].clone();
+        [of_doctor.to_string(), format!("{} {}", of_check["text"], of_check["commands"])]
+    };
+    const CAPS: &str = "\tcaps mon = \"profile rbd\"\n";
+
+    node.keyring_check(true);
+    for caps in ["", CAPS] {
+        write(caps);
+        for text in advice() {
+            assert!(text.starts_with("\"Upgrade libpve-storage-perl to 9.1.9"), "{text}");
+            assert!(text.contains("Proxmox VE 9") && !text.contains("get-key"), "{text}");
+        }
+    }
+
+    // After the upgrade, only the caps in front of the key are in the way.
+    node.keyring_check(false);
+    for text in advice() {
+        assert!(text.starts_with("\"Rewrite") && text.contains("get-key"), "{text}");
+        assert!(!text.contains("libpve-storage-perl"), "{text}");
+    }
+    crate::advice::cure(&node, vmid, rbd_preflight::rbd::findings::Code::KeyringRefusedByPve);
+    node.assert_healthy(vmid);
+}

@@ -231,7 +231,7 @@ fn other_commands_judge_as_in_check_and_say_that_the_hook_would_not_act() {
     assert_eq!(judged("check"), judged("report"));
     assert_eq!(finding(&node.check(missing.vmid), "report-only")["severity"], "note");
     for (ran, words) in [
-        (node.run(["check", "--all"]), "The hook would not act (mode: report): 1."),
+        (node.run(["check", "--all"]), "The hook would not act (mode: report): 1 guest."),
         (node.run(["check", "--all", "--prometheus"]), r#"code="report-only",severity="note"} 1"#),
         (node.run(["rehearse"]), "the hook would not act (`mode: report`)"),
         (node.run(["attach", "--all", "--dry-run", "--even-if-missing"]), "will be attached"),

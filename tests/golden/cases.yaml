@@ -282,6 +282,9 @@ cases:
       clusters: { "0": { known: null, unknown: { what: connect to Ceph as client.admin, errno: 5, message: Input/output error } } }
       storages: { ceph-krbd: { keyring: { content: { known: { key: { malformed: { line: 2, why: its key is cut off } } } }, accepted: { known: true } } } }
   - name: keyring-refused-by-pve
+    survey: { storages: { ceph-krbd: { keyring: { content: { known: { key: aes } }, accepted: { known: false } } } } }
+  - name: keyring-refused-by-pve-for-the-type-of-its-key
+    finds: keyring-refused-by-pve
     survey: { storages: { ceph-krbd: { keyring: { <<: *aes256k, accepted: { known: false } } } }, node: { kernel: { takes_aes256k: { known: true } } } }
   - name: key-type-unsupported
     survey: { storages: { ceph-krbd: { keyring: *aes256k } } }

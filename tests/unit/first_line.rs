@@ -310,3 +310,44 @@ fn no_name_reaches_the_terminal_with_its_control_characters() {
         assert_eq!(report["disks"][0]["pool"], name);
     }
 }
+
+#[test]
+fn advice_to_wait_for_a_reconnect_says_that_a_changed_key_prevents_it() {
+    for case in ["disk-dead-without-a-watch", "disk-dead-and-written-without-a-lock"] {
+        let limit =
+            "Waiting does not help if the storage's key was changed since the guest started";
+        assert_in_order(&told(case), "five minutes", limit);
+    }
+}
+
+#[test]
+fn the_first_line_names_the_lock_that_stops_the_start() {
+    let mut survey = survey_of("guest-locked-for-a-backup");
+    for lock in ["backup", "clone"] {
+        survey["guest"]["lock"] = json!(lock);
+        let text = check(&survey, &[]);
+        assert!(text.lines().next().unwrap().contains(&format!("locked ({lock})")), "{text}");
+    }
+}
+
+#[test]
+fn an_answer_that_is_late_may_be_the_fault_of_this_nodes_network() {
+    let mut survey = survey_of("guest-running");
+    survey["node"]["running"] = json!({ "known": false });
+    let late = rbd_preflight::base::reading::Failure::late("open and read vms/vm-516-disk-0");
+    survey["disks"][0]["reading"] = json!({ "unknown": late });
+    assert_in_order(&check(&survey, &[]), "ceph health detail", "this node's network");
+}
+
+#[test]
+fn a_dead_client_is_only_said_to_be_dropped_within_30_s_as_a_rule() {
+    for case in [
+        "in-use-elsewhere",
+        "in-use-elsewhere-by-a-client-from-before-a-reboot",
+        "lock-dying",
+        "lock-dying-after-a-failed-start",
+    ] {
+        let text = check(&survey_of(case), &["--verbose"]);
+        assert!(text.contains("Ceph usually drops") && !text.contains("Ceph drops"), "{text}");
+    }
+}

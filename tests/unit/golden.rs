@@ -199,7 +199,13 @@ fn all_findings() -> Vec<Finding> {
 /// A text that appears in no case has never been reviewed.
 #[test]
 fn every_variant_has_a_case() {
-    let told: BTreeSet<&str> = all_findings().iter().map(|finding| finding.remedy.row).collect();
+    let findings = all_findings();
+    let mut told: BTreeSet<&str> = findings.iter().map(|finding| finding.remedy.row).collect();
+    // This one only gives the summary, and the remedy is another row's.
+    let locked = Variant::LockedAgainstStart { lock: "backup".to_owned() };
+    if findings.iter().any(|finding| Some(&finding.summary) == locked.texts().0.as_ref()) {
+        told.insert(locked.row().name);
+    }
     let rows = Variant::ROWS.iter().map(|row| row.name);
     let lacking: Vec<&str> = rows.filter(|name| !told.contains(name)).collect();
     assert_eq!(lacking, [""; 0], "add a case for each to tests/golden/cases.yaml");

@@ -443,6 +443,10 @@ pub const PROOFS: &[(&str, Proof)] = &[
         "AskAnotherNode",
         Test("ceph/rescue/outage", "a_guest_is_given_time_to_reconnect_after_dropped_packets"),
     ),
+    (
+        "UpgradeForKeyType",
+        Test("ceph/keys", "a_key_that_only_an_upgrade_makes_acceptable_gets_no_rewrite"),
+    ),
     ("CompareMonhost", Nowhere(ONLY_SHOWS)),
     ("MonitorWithoutRoute", Nowhere(ONLY_SHOWS)),
     ("MonitorOutOfReach", Nowhere(ONLY_SHOWS)),

@@ -8,9 +8,10 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::object_map::may_read_zeros;
 use crate::rbd::findings::{Code, Severity, Variant};
 
-/// What may happen to a guest that starts despite a warning, the worst first.
+/// What may happen to a guest that starts or runs despite a warning, the worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskRisk {
+    SecondWriter,
     ReadsZeros,
     PartsHang,
     WritesHang,
@@ -26,9 +27,13 @@ impl DiskRisk {
         if finding.severity != Severity::Warning || finding.caused_by.is_some() {
             return None;
         }
+        let beside_running_guest = Variant::InUseBesideRunningGuest { node: String::new() };
         match finding.code {
             Code::PlacementGroupsInactive if finding.is_told_as(&Variant::GroupsUnreported) => None,
             Code::PlacementGroupsInactive => Some(Self::PartsHang),
+            Code::InUseElsewhere if finding.is_told_as(&beside_running_guest) => {
+                Some(Self::SecondWriter)
+            }
             Code::ClusterFull => Some(Self::WritesHang),
             _ => None,
         }
@@ -42,6 +47,7 @@ impl DiskRisk {
     /// Returns a clause that makes sense without the finding.
     pub fn clause(self) -> &'static str {
         match self {
+            Self::SecondWriter => "a disk may have a second writer",
             Self::ReadsZeros => "a disk may read zeros",
             Self::PartsHang => "parts of a disk may hang",
             Self::WritesHang => "writes to a disk may hang",

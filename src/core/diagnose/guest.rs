@@ -301,6 +301,7 @@ fn locked(survey: &Survey, lock: &str, is_down: bool) -> Finding {
     let task = survey.node.lock_task.as_ref();
     let finding = Finding::new(Code::GuestLocked, format!("lock: {lock}"));
     if is_down && !config_lock::lets_start(guest.kind, lock) {
+        let finding = finding.told_as(Variant::LockedAgainstStart { lock: lock.to_owned() });
         return finding.advised(&config_lock::lock_advice(guest.kind, guest.vmid, lock, task));
     }
     finding.told_as(match HARMLESS_LOCKS.contains(&lock) {

@@ -10,7 +10,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::pve::keyring::{repair_command, rewrite_command};
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
-use crate::rbd::findings::{Code, Severity, Variant};
+use crate::rbd::findings::{Advice, Code, Severity, Variant};
 
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -49,8 +49,12 @@ fn refused(survey: &Survey, storage: &StorageFacts) -> Option<Finding> {
     if let Some(keyring) = facts.content.known() {
         detail += &format!("; client.{user} has {}", keyring.key);
     }
+    let finding = Finding::new(Code::KeyringRefusedByPve, detail);
+    if facts.is_key_type_rejected() {
+        return Some(finding.advised(&Advice::UpgradeForKeyType));
+    }
     let commands = rewrite_command(&format!("check {}", survey.guest.vmid), section, user, true);
-    Some(Finding::new(Code::KeyringRefusedByPve, detail).commands(commands))
+    Some(finding.commands(commands))
 }
 
 /// Reports a key type that the kernel does not support, if the storage has krbd disks.

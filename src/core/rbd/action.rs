@@ -250,7 +250,8 @@ pub enum ActionResult {
     },
     /// It was tried and failed.
     Failed {
-        /// The errno, if there was one.
+        /// The errno, if there was one. For `rbd`, this is its exit code, which is no errno if the
+        /// message says `exit code`.
         errno: Option<i32>,
         /// The error message, in one line.
         message: String,

@@ -72,6 +72,11 @@ pub fn accepts(check: &Regex, text: &[u8]) -> bool {
     !text.is_empty() && text != b"0" && check.is_match(text)
 }
 
+/// Whether the check lets a key of type aes256k pass, which ends in only one `=`.
+pub fn accepts_aes256k(check: &Regex) -> bool {
+    accepts(check, b"[client.a]\n\tkey = Ag=\n")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

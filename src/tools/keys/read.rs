@@ -11,7 +11,7 @@ use crate::read::keyring::read_keyring;
 use crate::read::krbd;
 use crate::read::pve::connection::connection;
 use crate::read::pve::guest;
-use crate::read::pve::keyring::{accepts, installed_check};
+use crate::read::pve::keyring::{accepts_aes256k, installed_check};
 use crate::read::pve::load::Index;
 use crate::read::pve::node::{all_guests, node_name};
 use crate::read::pve::sections::{Section, sections};
@@ -212,14 +212,13 @@ pub struct KeyTypeSupport {
 impl KeyTypeSupport {
     /// Reads the facts of this node.
     pub fn read(root: &Root) -> Result<Self> {
-        const SAMPLE: &[u8] = b"[client.a]\n\tkey = Ag=\n";
         let kernel = krbd::gather(root);
         let by_version = (kernel.version != (0, 0)).then(|| !key_types::unlikely(kernel.version));
         Ok(Self {
             node: node_name(root)?,
             libraries: ffi::release().and_then(|release| knows_aes256k(&release)),
             kernel: kernel.takes_aes256k.known().copied().or(by_version),
-            check: installed_check(root).known().map(|check| accepts(check, SAMPLE)),
+            check: installed_check(root).known().map(accepts_aes256k),
             in_use: Some(NodeUse::read(root, &kernel).into()),
         })
     }

@@ -18,6 +18,19 @@ pub struct KeyringFacts {
     pub content: Reading<Keyring>,
     /// Proxmox VE's own check accepts it.
     pub accepted: Reading<bool>,
+    /// That check is known to accept keys of type aes256k, as it does since libpve-storage-perl
+    /// 9.1.9.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_aes256k: bool,
+}
+
+impl KeyringFacts {
+    /// Whether Proxmox VE rejects the key for its type, so that no form of the keyring would pass.
+    pub fn is_key_type_rejected(&self) -> bool {
+        self.accepted == Reading::Known(false)
+            && !self.accepts_aes256k
+            && self.content.known().is_some_and(|content| content.key.is_aes256k())
+    }
 }
 
 /// Proxmox VE's connection for a storage, which fails because of the storage's key.

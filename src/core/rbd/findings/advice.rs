@@ -62,7 +62,8 @@ advice! {
             OSDs' logs";
     NoAnswerInTime Anytime
         "Ceph did not answer in time: see `ceph health detail` and `ceph osd tree` for OSDs and \
-            placement groups that do not serve requests; `connect_timeout` sets how long to wait";
+            placement groups that do not serve requests, and check that this node's network and \
+            firewall let it reach every OSD; `connect_timeout` sets how long to wait";
     ClientBlocklisted Anytime
         "this node's client was put on the OSD blocklist in the meantime: see `ceph osd blocklist \
             ls`";
@@ -223,11 +224,12 @@ advice! {
     // This node may be the NAT gateway of other machines, so even its own address proves nothing.
     LostInReboot Anytime
         "No process on this node has the image open. If the client was lost in the reboot, Ceph \
+            usually drops it within 30 s. If it stays, look for it on machines that reach Ceph \
+            through this node";
+    LostWithItsProcess Anytime
+        "No process on this node has the image open. If the client has exited, Ceph usually \
             drops it within 30 s. If it stays, look for it on machines that reach Ceph through \
             this node";
-    LostWithItsProcess Anytime
-        "No process on this node has the image open. If the client has exited, Ceph drops it \
-            within 30 s. If it stays, look for it on machines that reach Ceph through this node";
     UsedBehindNat Anytime
         "Ceph sees every host behind the NAT at this address, so look for the client on all of \
             them. Do not put it on the OSD blocklist: it may be a running guest";
@@ -304,7 +306,8 @@ advice! {
         "Wait until Ceph has been reachable for five minutes: after a network outage, QEMU can \
             take that long to reconnect, and the guest then continues by itself. Only if this is \
             still reported after that, shut the guest down and start it again; a reboot inside the \
-            guest does not help";
+            guest does not help. Waiting does not help if the storage's key was changed since the \
+            guest started";
     // For guests that run on a blocklisted kernel client. An hour later they may have recovered.
     RestartOnDeadClient JustChecked
         "Guests that run on the dead client cannot write. Run `rbd-preflight check VMID` for \
@@ -478,6 +481,10 @@ advice! {
         "{compare}: {command}";
     RemoveBlocklistExpiry { command, conf } Anytime
         "{command}; grep -n rbd_blocklist_expire_seconds {conf}";
+    UpgradeForKeyType Anytime
+        "Upgrade libpve-storage-perl to 9.1.9 or later on every node, which needs Proxmox VE 9. \
+            Older versions reject every key of type aes256k, so rewriting the keyring does not \
+            help";
     RepairQemuKey { command } Anytime
         "{command}";
     // Hints that a command prints when it finishes or cannot continue. They may be read much later,

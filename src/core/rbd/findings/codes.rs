@@ -225,7 +225,7 @@ codes! { findings {
         "Proxmox VE's own check rejects the storage's keyring, so Proxmox VE cannot use the storage"
         Anytime
         "Rewrite the keyring so that it contains only `[client.USER]` and, directly below, `key = \
-            …`. For a key of type aes256k, install libpve-storage-perl 9.1.9 or later";
+            …`";
     KeyTypeUnsupported "key-type-unsupported" Blocker/Unknown/Warning
         {OfThisNode MayExplain MayStartAnyway}
         was MapFailed
@@ -502,8 +502,8 @@ codes! { findings {
     InUseElsewhere "in-use-elsewhere" Unsafe/Warning {RisksData}
         "another client has the image open; starting now would put a second writer on the disk"
         MadeSure
-        "If that client has just crashed, Ceph drops it within 30 s. If it is alive, stop it where \
-            it runs, then start the guest";
+        "If that client has just crashed, Ceph usually drops it within 30 s. If it is alive, stop \
+            it where it runs, then start the guest";
     InUseAllowed "in-use-allowed" Note/Warning {NeedsNothing}
         "something else has the image open, which does not stop this start; rbd-preflight \
             does not change the image in the meantime"
@@ -539,7 +539,7 @@ codes! { findings {
     LockDying "lock-dying" Blocker/Note {RisksData}
         "a client that is on the OSD blocklist still has the image open; Ceph will drop it soon"
         Anytime
-        "Ceph drops a dead client within 30 s, or a little more";
+        "Ceph usually drops a dead client within 30 s";
     NodeClientBlocklisted "node-client-blocklisted" Warning {MayExplain}
         "this node's kernel client is on the OSD blocklist: every disk mapped through it is dead, \
             and so is every new mapping that shares it"

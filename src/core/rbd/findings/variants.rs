@@ -310,7 +310,8 @@ variants! {
                 client may write to it too, and new snapshots are overwritten"
             remedy "If this node was cut off from Ceph in the last five minutes, wait that long \
                 and check again: the kernel may still be reconnecting. Otherwise shut the guest \
-                down and start it again; a reboot inside the guest does not help";
+                down and start it again; a reboot inside the guest does not help. Waiting does not \
+                help if the storage's key was changed since the guest started";
         PausedWithoutWatch JustChecked as Unsafe
             summary "the guest is paused, and if resumed would write to this disk without a lock: \
                 another client may write to it too"
@@ -590,6 +591,8 @@ variants! {
                 before that: the guest would run twice";
     }
     GuestLocked {
+        LockedAgainstStart { lock } MadeSure
+            summary "the guest's config is locked ({lock}); Proxmox VE will not start it";
         LockedButRepairable Anytime as Note by None
             summary "the guest's config is locked, but its disks can still be repaired"
             remedy "nothing to do";
@@ -798,7 +801,7 @@ variants! {
     LockDying {
         WatchOfExitedQemu Anytime as Note by Hint
             summary "Ceph still lists the client of a QEMU that has exited"
-            remedy "this does not stop a start; Ceph drops a dead client within 30 s";
+            remedy "this does not stop a start; Ceph usually drops a dead client within 30 s";
     }
     LockBreakNotPermitted {
         LockCapsUnread { compare } MadeSure

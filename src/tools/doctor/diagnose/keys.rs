@@ -40,6 +40,9 @@ pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<Docto
     let worst = parts.iter().map(|(gravity, ..)| *gravity).max_by_key(|gravity| rank(*gravity));
     let details: Vec<&str> = parts.iter().map(|(_, detail, _)| detail.as_str()).collect();
     let check = DoctorCheck::new(name, worst.flatten(), details.join("; "));
+    if keyring.is_key_type_rejected() {
+        return Some(check.remedy(&Advice::UpgradeForKeyType));
+    }
     Some(match parts.iter().find_map(|(.., code)| *code) {
         None => check,
         Some(code @ Code::KeyTypeUnsupported) => check.remedy_of(code),
