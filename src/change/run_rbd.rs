@@ -96,14 +96,14 @@ fn not_done(outcome: &Outcome) -> ActionResult {
     ActionResult::Failed { errno: outcome.errno(), message }
 }
 
-/// Describes an exit code of `rbd`. 1 is a usage error. Any other is the low eight bits of the
-/// errno, whose full value is in the last message (`rbd: map failed: (524) Unknown error 524`, exit
-/// 12).
+/// Describes an exit code of `rbd`. It is the low eight bits of the errno, whose full value is in
+/// the last message (`rbd: map failed: (524) Unknown error 524`, exit 12). Without such a message,
+/// 1 is a usage error, and 126 and 127 mean that `rbd` could not run, as when it lacks a library.
 fn exit_in_words(code: i32, output: &str) -> String {
     let full_errno = output.rsplit('(').find_map(|rest| rest.split_once(')')?.0.parse().ok());
     match full_errno.filter(|errno: &i32| errno & 0xff == code) {
         Some(errno) => errno_text(errno),
-        None if code == 1 => "exit code 1".to_owned(),
+        None if matches!(code, 1 | 126 | 127) => format!("exit code {code}"),
         None => errno_text(code),
     }
 }
@@ -181,6 +181,18 @@ mod tests {
             ),
             (22, "rbd: (1) of (2) ", "error 22 (EINVAL, Invalid argument)"),
             (1, "rbd: unrecognised option '--x'", "exit code 1"),
+            (126, "rbd: Permission denied", "exit code 126"),
+            (127, "rbd: error while loading shared libraries: librbd.so.1", "exit code 127"),
+            (
+                126,
+                "rbd: map failed: (126) Required key not available",
+                "error 126 (ENOKEY, Required key not available)",
+            ),
+            (
+                127,
+                "rbd: map failed: (127) Key has expired",
+                "error 127 (EKEYEXPIRED, Key has expired)",
+            ),
             (
                 1,
                 "rbd: list failed: (1) Operation not permitted",

@@ -347,3 +347,16 @@ fn killed_while_it_breaks_a_dead_writers_lock() {
         begun.elapsed().as_secs()
     );
 }
+
+/// In the middle of a distribution upgrade, the loader ends `rbd` with 127.
+#[test]
+fn an_rbd_that_cannot_run_is_not_said_to_have_an_expired_key() {
+    let (node, vmid, _) = Node::with_vm(&format!("{DEFAULT},journaling"));
+    let mut repair = node.command(["repair", &vmid.to_string(), "--yes"]);
+    let rbd = Spoiled::new(Some((1, Fault::Fails(127))));
+    rbd.before(&mut repair);
+    for ran in [Ran::of(repair), node.run(["history"])] {
+        let said = ran.stdout + &ran.stderr;
+        assert!(said.contains("exit code 127") && !said.contains("expired"), "{said}");
+    }
+}
