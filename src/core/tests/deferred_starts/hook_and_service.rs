@@ -1,141 +1,11 @@
 //! What the hook and the service write and ask for, and in which order.
 
+use super::fake_node::FakeNode;
 use super::*;
 use crate::facts::boot::{ConfigLock, HaState};
-use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
+use crate::flow::deferred_starts::hook::HookAnswer;
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
-use crate::flow::deferred_starts::service::Service;
-use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
-use anyhow::{Result, ensure};
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-
-struct FakeNode {
-    state: RefCell<NodeReading>,
-    now: Cell<Duration>,
-    units: Units,
-    disks: DiskState,
-    during_check: fn(&FakeNode),
-    before_qemu_answers: fn(&FakeNode),
-    is_full: Cell<bool>,
-    readable_from: Duration,
-    service_runs_from: Duration,
-    /// The stored ledger at the time of each request to Proxmox VE or systemd.
-    requests: RefCell<Vec<Ledger>>,
-}
-
-impl FakeNode {
-    fn new() -> Self {
-        Self {
-            state: deferred().into(),
-            now: secs(100).into(),
-            units: IDLE,
-            disks: DiskState::Ready,
-            during_check: |_| (),
-            before_qemu_answers: |_| (),
-            is_full: false.into(),
-            readable_from: Duration::ZERO,
-            service_runs_from: Duration::ZERO,
-            requests: RefCell::default(),
-        }
-    }
-
-    fn without_ceph() -> Self {
-        Self { disks: DiskState::Away(String::new()), ..Self::new() }
-    }
-
-    fn state(&mut self) -> &mut NodeReading {
-        self.state.get_mut()
-    }
-
-    fn check(&self) -> DiskState {
-        (self.during_check)(self);
-        self.disks.clone()
-    }
-
-    fn request(&self) -> Result<()> {
-        self.requests.borrow_mut().push(self.ledger()?);
-        Ok(())
-    }
-
-    fn hook(&self, starter: Starter) -> HookAnswer<()> {
-        decide_start(self, VMID, starter, &mut |_| (self.check(), ()))
-    }
-
-    fn defers_at_boot(&self) -> bool {
-        matches!(self.hook(Starter::Boot), HookAnswer::Deferred(_))
-    }
-
-    fn serve(&self) -> Vec<Ledger> {
-        Service::open(self, secs(30), &[], Duration::ZERO).unwrap().run(self, secs(1));
-        self.requests.take()
-    }
-}
-
-impl Clock for FakeNode {
-    fn now(&self) -> Duration {
-        self.now.get()
-    }
-    fn sleep(&self, time: Duration) {
-        self.now.set(self.now() + time);
-        assert!(self.now() < secs(1000), "it never ends");
-    }
-}
-
-impl NodeReader for FakeNode {
-    fn tasks(&self) -> Vec<TaskFacts> {
-        self.state.borrow().tasks.clone()
-    }
-    fn notes(&self) -> Result<BTreeMap<u32, HookNote>> {
-        Ok(self.state.borrow().notes.clone())
-    }
-    fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
-        ensure!(self.now() >= self.readable_from);
-        Ok(self.state.borrow().guests.clone())
-    }
-    fn silent_vms(&self, vmids: &[u32]) -> std::collections::BTreeSet<u32> {
-        (self.before_qemu_answers)(self);
-        vmids.iter().copied().filter(|vmid| self.state.borrow().silent.contains(vmid)).collect()
-    }
-    fn ledger(&self) -> Result<Ledger> {
-        Ok(self.state.borrow().ledger.clone())
-    }
-    fn service_runs(&self) -> bool {
-        self.now() >= self.service_runs_from
-    }
-}
-
-impl World for FakeNode {
-    fn node(&self) -> &impl NodeReader {
-        self
-    }
-    fn units(&self) -> Result<Units> {
-        Ok(self.units)
-    }
-    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
-        vmids.iter().map(|vmid| (*vmid, self.check())).collect()
-    }
-    fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {
-        ensure!(!self.is_full.get());
-        self.state.borrow_mut().notes.insert(vmid, note.clone());
-        Ok(())
-    }
-    fn write_ledger(&self, ledger: &Ledger) -> Result<()> {
-        ensure!(!self.is_full.get());
-        self.state.borrow_mut().ledger = ledger.clone();
-        Ok(())
-    }
-    fn start_service(&self) -> Result<()> {
-        self.request()
-    }
-    fn start_guests(&self, _: &[u32]) -> Result<()> {
-        self.request()
-    }
-    fn hand_back_to_ha(&self, _: u32) {
-        self.request().unwrap();
-    }
-    fn report(&self, _: FlowEvent<'_>) {}
-}
+use crate::flow::world::{Clock, NodeReader};
 
 /// A service that is killed right after a request must not make it again.
 #[test]
@@ -321,6 +191,9 @@ fn only_an_attempt_of_the_service_skips_a_script_that_has_succeeded_in_the_episo
     let EntryState::Waiting(waiting) = &mut node.state().entry().state else { unreachable!() };
     waiting.asked = Some(secs(60));
     assert!(skips(&node, Starter::Program), "it is handed back to HA");
+    node.state().add_start(59, TaskStatus::Done);
+    node.state().add_task(TaskKind::Start(OTHER), 65, TaskStatus::Done);
+    assert!(skips(&node, Starter::Program), "neither an earlier start counts, nor another guest's");
     node.state().add_start(65, TaskStatus::Done);
     assert!(!skips(&node, Starter::Program), "it has run since");
     node.state().tasks.clear();
@@ -340,4 +213,26 @@ fn the_answer_of_a_backups_qemu_does_not_show_that_the_guest_has_run() {
     };
     assert!(runs(|_| ()));
     assert!(!runs(|node| node.state.borrow_mut().guest().lock = Some(ConfigLock::Backup)));
+}
+
+/// Each check is a request to a Ceph that is struggling to come up, and delays the next start.
+#[test]
+fn after_its_first_round_the_service_checks_only_guests_that_wait_or_have_failed() {
+    const UNTRIED: u32 = 103;
+    const STOPPED: u32 = 104;
+    const LOCAL: u32 = 105;
+    let checked = |is_past_boot| {
+        let mut node = FakeNode { units: Units { is_booting: true, ..IDLE }, ..FakeNode::new() };
+        let state = node.state();
+        [OTHER, UNTRIED, STOPPED, LOCAL].into_iter().for_each(|vmid| state.add_waiting(vmid));
+        state.ledger.entries.retain(|vmid, _| ![OTHER, UNTRIED].contains(vmid));
+        state.add_task(TaskKind::Start(OTHER), 90, failed());
+        state.add_task(TaskKind::Stop(STOPPED), 90, TaskStatus::Done);
+        state.guests.get_mut(&LOCAL).unwrap().is_on_ceph = false;
+        state.ledger.is_past_boot = is_past_boot;
+        node.serve();
+        node.checked_guests.take()
+    };
+    assert_eq!(checked(false), [vec![VMID, OTHER, UNTRIED], vec![VMID, OTHER]]);
+    assert_eq!(checked(true), [[VMID], [VMID]]);
 }

@@ -1,8 +1,11 @@
 //! Each guard of the deferred starts, in a state where it alone decides. The simulation tests how
 //! they work together.
 
+mod failures;
+mod fake_node;
 mod hook_and_service;
 mod node_reading;
+mod reports;
 mod rounds;
 
 use crate::facts::boot::{DiskSharer, GuestFacts, Starter, TaskFacts, TaskKind, TaskStatus, Units};

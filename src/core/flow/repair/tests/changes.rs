@@ -129,3 +129,10 @@ fn removing_outdated_records_never_takes_a_run_past_its_deadline() {
         assert_eq!(world.count(Call::RemoveRecords), cleanups, "{survey_takes:?}");
     }
 }
+
+#[test]
+fn a_change_that_has_failed_for_good_is_not_tried_again() {
+    let world = Scripted { result: failure(), ..Scripted::always(with_journaling()) };
+    assert!(world.repair(&before_start()).start_verdict().stops());
+    assert_eq!(world.count(Call::Change), 1);
+}

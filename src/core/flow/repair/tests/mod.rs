@@ -2,6 +2,7 @@
 //! they work together.
 
 mod changes;
+mod log_lines;
 mod surveys;
 mod waits;
 
