@@ -416,3 +416,14 @@ fn a_task_on_the_guest_does_not_cut_the_pause_between_two_tries_short() {
     it.node.guest().lock = Some(ConfigLock::Other);
     assert_eq!(waiting(&mut it.decide().node, VMID).since, secs(220));
 }
+
+/// Only a check can show whether Ceph was the cause. But root must hear of each guest that is left.
+#[test]
+fn a_guest_whose_disks_were_not_checked_keeps_its_try_until_the_time_is_over() {
+    let mut it = tried();
+    it.set_disks(VMID, DiskState::Ready, 0);
+    it.disks.clear();
+    assert_eq!((it.decide().failed, it.close_reason()), (Vec::new(), None));
+    it.service.is_time_over = true;
+    assert_eq!(it.close_reason(), Some(CloseReason::TimedOut));
+}
