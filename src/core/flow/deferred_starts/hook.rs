@@ -1,4 +1,13 @@
-//! The hook's pre-start decision: whether a start proceeds, is deferred, or is cancelled.
+//! The hook's pre-start decision: whether a start goes on, is deferred, or is called off.
+//!
+//! To *defer* a start, the hook writes a note and refuses the start. The service finds the note,
+//! and has Proxmox VE start the guest once its disks are ready. A start at boot is only deferred if
+//! that is sure to happen. In any doubt it becomes an [`ordinary_start`], in which the hook itself
+//! waits for Ceph.
+//!
+//! The service keeps the guests that wait in its *ledger*. An *episode* is one request to start a
+//! guest, known by the time at which it began. An *objection* is a reason not to start the guest
+//! automatically, for example that somebody has stopped it. A usual boot has none.
 
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::{PMXCFS_WAIT, Patience, SERVICE_RESTART};
@@ -9,16 +18,43 @@ use anyhow::Result;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(200);
+/// The episode in the note of a deferred start. It never opens a new one, so it cannot bring back a
+/// guest that the service has given up.
+const BOOT_EPISODE: Duration = Duration::ZERO;
 
+/// The hook's answer. The first may let the start go on, and all others refuse it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HookAnswer<R> {
     /// The last check of the disks decides, as in any start.
     ByDisks(R),
     /// The start is refused for this reason, and the service starts the guest later.
     Deferred(String),
+    /// The guest must not be started automatically, now or later.
     CalledOff(CloseReason),
     /// The service asked for this start, and has been stopped since.
     ServiceStopped,
+}
+
+/// A guest's place in the order of the starts at boot.
+enum StartOrder {
+    /// No deferred guest is known to come first.
+    Next,
+    /// The start of the guest `first` was deferred for this reason, and this guest comes after it.
+    Behind { first: u32, reason: String },
+}
+
+/// What came of writing a note.
+#[derive(PartialEq, Eq)]
+enum NoteOutcome {
+    Written,
+    /// The error has been reported.
+    Failed,
+}
+
+/// Whether a start that the service has asked for is still wanted.
+enum Confirmation<R> {
+    StillWanted,
+    Refused(HookAnswer<R>),
 }
 
 /// Decides on a start. `check` checks and repairs the guest's disks, and returns their state with
@@ -29,136 +65,260 @@ pub fn decide_start<R>(
     starter: Starter,
     check: &mut impl FnMut(Patience) -> (DiskState, R),
 ) -> HookAnswer<R> {
-    let answer = match starter {
+    match starter {
+        Starter::Person => ordinary_start(check),
         Starter::Boot => start_at_boot(world, vmid, check),
-        Starter::Deferred => deferred_start(world, vmid, check),
-        Starter::Person | Starter::Program => None,
-    };
-    answer.unwrap_or_else(|| {
-        let (disks, report) = check(Patience::Deadline);
-        if let (DiskState::Away(reason), Starter::Program) = (disks, starter) {
-            open_ha_episode(world, vmid, reason);
-        }
-        HookAnswer::ByDisks(report)
-    })
+        Starter::Deferred => start_by_service(world, vmid, check),
+        Starter::Program => start_by_program(world, vmid, check),
+    }
+}
+
+/// Waits for the disks until the hook's deadline, and leaves no note. The caller then goes by the
+/// last check ([`crate::diagnose::start_verdict::StartVerdict::exit_of_hook`]). If Ceph is merely
+/// still late, that refuses only a person's start, and lets Proxmox VE try any other.
+fn ordinary_start<R>(check: &mut impl FnMut(Patience) -> (DiskState, R)) -> HookAnswer<R> {
+    let (_, report) = check(Patience::Deadline);
+    HookAnswer::ByDisks(report)
 }
 
 /// Defers a start at boot if the disks are not ready, since waiting for Ceph would hold up all
-/// later guests. Returns `None` if a later start cannot be guaranteed.
+/// later guests.
 fn start_at_boot<R>(
     world: &impl World,
     vmid: u32,
     check: &mut impl FnMut(Patience) -> (DiskState, R),
-) -> Option<HookAnswer<R>> {
-    // A boot with a healthy Ceph reads nothing but the notes.
-    let has_notes = world.node().notes().is_ok_and(|notes| !notes.is_empty());
-    let node = has_notes.then(|| read_node(world).ok()).flatten();
-    if let Some((first, note)) = node.as_ref().and_then(|node| guest_to_follow(node, vmid)) {
-        wait_for_service(world).then_some(())?;
-        // The note repeats the first guest's reason, since that is what all of them wait for.
-        defer::<R>(world, vmid, note.reason.clone())?;
-        let why = format!("guest {first} comes first, and had to wait ({})", note.reason);
-        return Some(HookAnswer::Deferred(why));
+) -> HookAnswer<R> {
+    if let StartOrder::Behind { first, reason } = read_start_order(world, vmid) {
+        return defer_behind(world, vmid, first, &reason, check);
     }
-    let (disks, report) = check(Patience::Brief);
-    let (DiskState::Away(reason) | DiskState::InUse(reason)) = &disks else {
-        return Some(HookAnswer::ByDisks(report));
+    let reason = match check(Patience::Brief) {
+        (DiskState::Ready, report) => return HookAnswer::ByDisks(report),
+        (DiskState::Away(reason) | DiskState::InUse(reason), _) => reason,
     };
-    wait_for_service(world).then_some(())?;
-    let node = read_node(world).ok().filter(|node| !node.ledger.is_past_boot)?;
-    match node.objection(vmid) {
-        None => defer(world, vmid, reason.clone()),
-        Some(stop @ (CloseReason::GuestStopped | CloseReason::BulkStartStopped)) => {
-            Some(HookAnswer::CalledOff(stop))
+    if !wait_for_service(world) {
+        return ordinary_start(check);
+    }
+    let Ok(node) = read_node(world) else {
+        return ordinary_start(check);
+    };
+    if node.ledger.is_past_boot {
+        return ordinary_start(check);
+    }
+    if let Some(objection) = node.objection(vmid) {
+        return answer_objection(world, vmid, objection, &reason, check);
+    }
+    match write_note(world, vmid, BOOT_EPISODE, &reason) {
+        NoteOutcome::Written => HookAnswer::Deferred(reason),
+        NoteOutcome::Failed => ordinary_start(check),
+    }
+}
+
+/// Defers a start at boot without a check of its disks, so that it stays behind the guest `first`.
+fn defer_behind<R>(
+    world: &impl World,
+    vmid: u32,
+    first: u32,
+    reason: &str,
+    check: &mut impl FnMut(Patience) -> (DiskState, R),
+) -> HookAnswer<R> {
+    if !wait_for_service(world) {
+        return ordinary_start(check);
+    }
+    // The note repeats the first guest's reason, since that is what all of them wait for.
+    match write_note(world, vmid, BOOT_EPISODE, reason) {
+        NoteOutcome::Written => {
+            HookAnswer::Deferred(format!("guest {first} comes first, and had to wait ({reason})"))
         }
-        // Without the hook, Proxmox VE would try this start and give Ceph 30 s, so do the same.
-        Some(objection @ (CloseReason::SharesDisk(_) | CloseReason::Mapped(_))) => {
+        NoteOutcome::Failed => ordinary_start(check),
+    }
+}
+
+/// Handles a start at boot whose disks are not ready, and which the service would not make later.
+fn answer_objection<R>(
+    world: &impl World,
+    vmid: u32,
+    objection: CloseReason,
+    reason: &str,
+    check: &mut impl FnMut(Patience) -> (DiskState, R),
+) -> HookAnswer<R> {
+    match objection {
+        CloseReason::GuestStopped | CloseReason::BulkStartStopped => {
+            HookAnswer::CalledOff(objection)
+        }
+        CloseReason::SharesDisk(_) | CloseReason::Mapped(_) => {
+            // Without the hook, Proxmox VE would try this start and give Ceph 30 s, so do the same.
             world.report(FlowEvent::NotDeferred(vmid, &objection));
-            matches!(check(Patience::OneCheck).0, DiskState::Away(_)).then_some(())?;
-            // The service finds the same objection and notifies root.
-            defer::<R>(world, vmid, reason.clone()).map(|_| HookAnswer::CalledOff(objection))
+            let (disks, _) = check(Patience::OneCheck);
+            if !disks.is_away() {
+                return ordinary_start(check);
+            }
+            // By this note, the service finds the same objection and notifies root.
+            match write_note(world, vmid, BOOT_EPISODE, reason) {
+                NoteOutcome::Written => HookAnswer::CalledOff(objection),
+                NoteOutcome::Failed => ordinary_start(check),
+            }
         }
-        Some(_) => None,
+        _ => ordinary_start(check),
     }
 }
 
-/// Returns an earlier guest whose start was deferred, with its note, if this one can be started
-/// after it.
-fn guest_to_follow(node: &NodeReading, vmid: u32) -> Option<(u32, &HookNote)> {
-    // The delay after a guest (`up=`) lasts until the end of our bulk start.
-    let is_bulk_start = node.is_bulk_start_running(Starter::Deferred);
-    let is_ahead = |other: &u32| {
-        let has_ha = node.guests.get(other).is_none_or(|guest| guest.ha.is_some());
-        *other != vmid && !has_ha && (is_bulk_start || node.objection(*other).is_none())
+/// Finds out whether a guest has to wait for one whose start was deferred. It does not if the node
+/// cannot be read, or if the service would not start it afterwards.
+fn read_start_order(world: &impl World, vmid: u32) -> StartOrder {
+    // A boot with a healthy Ceph reads nothing but the notes.
+    let Ok(notes) = world.node().notes() else {
+        return StartOrder::Next;
     };
-    let first = node.notes.iter().map(|(other, note)| (*other, note)).find(|it| is_ahead(&it.0));
-    first.filter(|_| !node.ledger.is_past_boot && node.objection(vmid).is_none())
+    if notes.is_empty() {
+        return StartOrder::Next;
+    }
+    let Ok(node) = read_node(world) else {
+        return StartOrder::Next;
+    };
+    if node.ledger.is_past_boot || node.objection(vmid).is_some() {
+        return StartOrder::Next;
+    }
+    for (&other, note) in &node.notes {
+        if other != vmid && holds_up_later_guests(&node, other) {
+            return StartOrder::Behind { first: other, reason: note.reason.clone() };
+        }
+    }
+    StartOrder::Next
 }
 
-/// Handles a start that the service requested. An administrator may have intervened since then, or
-/// may do so during the check, so objections are looked for both before and after it.
-fn deferred_start<R>(
+/// Whether a guest that has a note is still ahead of the guests that have not had their turn.
+fn holds_up_later_guests(node: &NodeReading, vmid: u32) -> bool {
+    let Some(guest) = node.guests.get(&vmid) else {
+        return false;
+    };
+    // HA keeps no order.
+    if guest.ha.is_some() {
+        return false;
+    }
+    // A guest that has started has an objection. But the delay after it (`up=`) may last until the
+    // service's bulk start has ended.
+    node.is_bulk_start_running(Starter::Deferred) || node.objection(vmid).is_none()
+}
+
+/// Handles a start that the service has asked for. An administrator may have intervened since then,
+/// or may do so during the check, so the start is confirmed both before and after it.
+fn start_by_service<R>(
     world: &impl World,
     vmid: u32,
     check: &mut impl FnMut(Patience) -> (DiskState, R),
-) -> Option<HookAnswer<R>> {
+) -> HookAnswer<R> {
     // Another guest's hookscript may start this one, and pass the service's environment on.
-    let ledger = world.node().ledger();
-    if ledger.is_ok_and(|ledger| !ledger.entries.contains_key(&vmid)) {
-        return None;
+    if let Ok(ledger) = world.node().ledger() {
+        if !ledger.entries.contains_key(&vmid) {
+            return ordinary_start(check);
+        }
     }
-    // Refuse even if the note cannot be written. That only costs one attempt.
-    let defer_again =
-        |why: String| defer(world, vmid, why.clone()).or(Some(HookAnswer::Deferred(why)));
-    let refusal = || match wait_for_service(world).then(|| read_node(world)) {
-        None => defer_again(String::new()).and(Some(HookAnswer::ServiceStopped)),
-        Some(Ok(node)) => node.objection(vmid).map(HookAnswer::CalledOff),
-        Some(Err(error)) => defer_again(format!("cannot tell whether it is still wanted: {error}")),
+    if let Confirmation::Refused(answer) = confirm_start(world, vmid) {
+        return answer;
+    }
+    let report = match check(Patience::OneCheck) {
+        (DiskState::Ready, report) => report,
+        (DiskState::Away(reason) | DiskState::InUse(reason), _) => {
+            return defer_again(world, vmid, reason);
+        }
     };
-    refusal().or_else(|| match check(Patience::OneCheck) {
-        (DiskState::Away(reason) | DiskState::InUse(reason), _) => defer_again(reason),
-        (DiskState::Ready, report) => refusal().or(Some(HookAnswer::ByDisks(report))),
-    })
+    match confirm_start(world, vmid) {
+        Confirmation::StillWanted => HookAnswer::ByDisks(report),
+        Confirmation::Refused(answer) => answer,
+    }
+}
+
+/// Makes sure that nobody has stopped the service or objected to the start that it has asked for.
+fn confirm_start<R>(world: &impl World, vmid: u32) -> Confirmation<R> {
+    if !wait_for_service(world) {
+        // If the service is started again, the note keeps it from counting this attempt.
+        write_note(world, vmid, BOOT_EPISODE, "");
+        return Confirmation::Refused(HookAnswer::ServiceStopped);
+    }
+    let node = match read_node(world) {
+        Ok(node) => node,
+        Err(error) => {
+            let reason = format!("cannot tell whether it is still wanted: {error}");
+            return Confirmation::Refused(defer_again(world, vmid, reason));
+        }
+    };
+    match node.objection(vmid) {
+        Some(objection) => Confirmation::Refused(HookAnswer::CalledOff(objection)),
+        None => Confirmation::StillWanted,
+    }
+}
+
+/// Defers a start that the service has asked for, even if the note cannot be written. The service
+/// has the guest in its ledger already, so a missing note only costs one of the guest's attempts.
+fn defer_again<R>(world: &impl World, vmid: u32, reason: String) -> HookAnswer<R> {
+    write_note(world, vmid, BOOT_EPISODE, &reason);
+    HookAnswer::Deferred(reason)
+}
+
+/// Handles a start by HA, a backup or a reboot. It is never deferred.
+fn start_by_program<R>(
+    world: &impl World,
+    vmid: u32,
+    check: &mut impl FnMut(Patience) -> (DiskState, R),
+) -> HookAnswer<R> {
+    let (disks, report) = check(Patience::Deadline);
+    if let DiskState::Away(reason) = disks {
+        open_ha_episode(world, vmid, &reason);
+    }
+    HookAnswer::ByDisks(report)
 }
 
 /// Opens a ledger episode for an HA guest whose disks are unavailable. Its start proceeds anyway
 /// and may leave it in HA's `error` state, from which the service then hands it back to HA.
-fn open_ha_episode(world: &impl World, vmid: u32, reason: String) {
+fn open_ha_episode(world: &impl World, vmid: u32, reason: &str) {
     let Ok(node) = read_node(world) else { return };
-    let is_ha_managed =
-        node.guests.get(&vmid).is_some_and(|it| it.ha.is_some() && it.may_be_deferred);
+    let Some(guest) = node.guests.get(&vmid) else { return };
     // A backup also calls the hook, but has no start task.
-    let Some(start) = node.last_start(vmid).filter(|_| is_ha_managed && node.is_starting(vmid))
-    else {
+    if guest.ha.is_none() || !guest.may_be_deferred || !node.is_starting(vmid) {
         return;
-    };
-    let note = HookNote { episode: start.begun, at: world.now(), reason };
-    let written = world.write_note(vmid, &note);
+    }
+    let Some(start) = node.last_start(vmid) else { return };
+    if write_note(world, vmid, start.begun, reason) == NoteOutcome::Failed {
+        return;
+    }
     // An open ledger means that the service is running, is about to, or was stopped on purpose.
-    let served =
-        written.and_then(|()| if node.ledger.is_open { Ok(()) } else { world.start_service() });
-    served.unwrap_or_else(|error| world.report(FlowEvent::Error(&error)));
+    if node.ledger.is_open {
+        return;
+    }
+    if let Err(error) = world.start_service() {
+        world.report(FlowEvent::Error(&error));
+    }
 }
 
-fn defer<R>(world: &impl World, vmid: u32, reason: String) -> Option<HookAnswer<R>> {
-    let note = HookNote { episode: Duration::ZERO, at: world.now(), reason };
-    let written = world.write_note(vmid, &note);
-    written.inspect_err(|error| world.report(FlowEvent::Error(error))).ok()?;
-    Some(HookAnswer::Deferred(note.reason))
+/// Tells the service that the hook has found the guest unable to start.
+fn write_note(world: &impl World, vmid: u32, episode: Duration, reason: &str) -> NoteOutcome {
+    let note = HookNote { episode, at: world.now(), reason: reason.to_owned() };
+    match world.write_note(vmid, &note) {
+        Ok(()) => NoteOutcome::Written,
+        Err(error) => {
+            world.report(FlowEvent::Error(&error));
+            NoteOutcome::Failed
+        }
+    }
 }
 
-/// Whether the service is running. Waits briefly in case systemd is restarting it.
+/// Returns whether the service is running. If its ledger is open, systemd may be restarting it, so
+/// this waits for up to [`SERVICE_RESTART`].
 fn wait_for_service(world: &impl World) -> bool {
     let end = world.now() + SERVICE_RESTART;
     while !world.node().service_runs() {
-        if world.now() >= end || !world.node().ledger().is_ok_and(|ledger| ledger.is_open) {
+        if world.now() >= end {
             return false;
         }
-        world.sleep(POLL);
+        match world.node().ledger() {
+            Ok(ledger) if ledger.is_open => world.sleep(POLL),
+            _ => return false,
+        }
     }
     true
 }
 
+/// Reads the node, and retries for up to [`PMXCFS_WAIT`], since `pve-cluster` may be restarting.
 fn read_node(world: &impl World) -> Result<NodeReading> {
     let end = world.now() + PMXCFS_WAIT;
     loop {

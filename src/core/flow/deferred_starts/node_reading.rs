@@ -67,12 +67,15 @@ impl NodeReading {
             return Ok(node);
         }
         node.silent = reader.silent_vms(&vmids);
-        if node.silent.len() < vmids.len() {
-            // An answer may come from a QEMU that a backup has started since the guests were read.
-            // The backup locks the guest first.
-            let later = reader.guests()?;
-            for (vmid, guest) in &mut node.guests {
-                guest.lock = guest.lock.or(later.get(vmid).and_then(|guest| guest.lock));
+        if node.silent.len() == vmids.len() {
+            return Ok(node);
+        }
+        // An answer may come from a QEMU that a backup has started since the guests were read. The
+        // backup locks the guest first.
+        let later = reader.guests()?;
+        for (vmid, guest) in &mut node.guests {
+            if let (None, Some(later)) = (guest.lock, later.get(vmid)) {
+                guest.lock = later.lock;
             }
         }
         Ok(node)
@@ -94,26 +97,43 @@ impl NodeReading {
         }
         let Some(guest) = self.guests.get(&vmid) else { return Some(CloseReason::Gone) };
         let episode = self.episode(vmid);
-        let by_task = |task: &TaskFacts| match (task.kind, &task.status) {
+        for task in self.tasks.iter().filter(|task| task.begun >= episode) {
+            if let Some(objection) = self.objection_by_task(vmid, guest, task) {
+                return Some(objection);
+            }
+        }
+        let is_by_person = entry.is_some_and(|entry| entry.by_person);
+        let is_wanted = guest.should_run && (guest.may_be_deferred || is_by_person);
+        if !is_wanted {
+            return Some(CloseReason::Unwanted);
+        }
+        for sharer in &guest.sharers {
+            if sharer.runs || sharer.written.is_some_and(|written| written >= episode) {
+                return Some(CloseReason::SharesDisk(sharer.vmid));
+            }
+        }
+        guest.mapped.map(CloseReason::Mapped)
+    }
+
+    /// Returns the objection, if any, that follows from a task in the guest's episode.
+    fn objection_by_task(
+        &self,
+        vmid: u32,
+        guest: &GuestFacts,
+        task: &TaskFacts,
+    ) -> Option<CloseReason> {
+        match (task.kind, &task.status) {
             (TaskKind::Start(id), TaskStatus::Done) if id == vmid => Some(CloseReason::HasRun),
             (TaskKind::Start(id), TaskStatus::Stopped) if id == vmid => {
                 Some(CloseReason::StartStopped)
             }
             (TaskKind::Stop(id), _) if id == vmid => Some(CloseReason::GuestStopped),
+            // A bulk start leaves HA's guests to HA.
             _ if guest.ha.is_none() && self.ends_episodes(task) => {
                 Some(CloseReason::BulkStartStopped)
             }
             _ => None,
-        };
-        let is_wanted =
-            guest.should_run && (guest.may_be_deferred || entry.is_some_and(|e| e.by_person));
-        let sharer = guest.sharers.iter().find(|it| it.runs || it.written >= Some(episode));
-        let mut tasks = self.tasks.iter().filter(|task| task.begun >= episode);
-        tasks
-            .find_map(by_task)
-            .or((!is_wanted).then_some(CloseReason::Unwanted))
-            .or(sharer.map(|sharer| CloseReason::SharesDisk(sharer.vmid)))
-            .or(guest.mapped.map(CloseReason::Mapped))
+        }
     }
 
     /// Whether a task is the boot's "Start all" or our own bulk start, and was stopped.
@@ -156,22 +176,24 @@ impl NodeReading {
     }
 
     fn is_held_by_task(&self, vmid: u32) -> bool {
-        self.is_starting(vmid)
-            || match self.guests.get(&vmid).and_then(|guest| guest.lock) {
-                Some(ConfigLock::Backup) => self.is_running(TaskKind::Backup),
-                lock => lock.is_some(),
-            }
+        if self.is_starting(vmid) {
+            return true;
+        }
+        match self.guests.get(&vmid).and_then(|guest| guest.lock) {
+            Some(ConfigLock::Backup) => self.is_running(TaskKind::Backup),
+            Some(ConfigLock::Other) => true,
+            None => false,
+        }
     }
 
     /// Whether the guest runs, and not just for a backup, in a start that may still fail, or as a
     /// QEMU that does not answer after a failed one.
     pub fn runs(&self, vmid: u32) -> bool {
-        self.guests.get(&vmid).is_some_and(|guest| {
-            let is_sure = guest.lock != Some(ConfigLock::Backup)
-                && !self.is_starting(vmid)
-                && !self.silent.contains(&vmid);
-            guest.has_process && (is_sure || self.has_started(vmid))
-        })
+        let Some(guest) = self.guests.get(&vmid) else { return false };
+        let is_sure = guest.lock != Some(ConfigLock::Backup)
+            && !self.is_starting(vmid)
+            && !self.silent.contains(&vmid);
+        guest.has_process && (is_sure || self.has_started(vmid))
     }
 
     /// Whether a start of the guest has succeeded in its episode.
@@ -196,55 +218,83 @@ impl NodeReading {
     /// start them. Each comes with the objection that would remain if a user requested its start
     /// `now`.
     pub fn startable(mut self, now: Duration) -> Vec<(u32, Option<CloseReason>)> {
-        let is_booting = self.is_bulk_start_running(Starter::Boot);
-        let is_startable = |(vmid, guest): &(&u32, &GuestFacts)| {
-            let has_had_turn = match guest.ha {
-                Some(state) => state == HaState::GaveUp,
-                None => !is_booting || self.last_start(**vmid).is_some(),
-            };
-            let is_down = !guest.has_process || self.silent.contains(vmid);
-            guest.should_run && has_had_turn && is_down && !self.is_held_by_task(**vmid)
-        };
-        let vmids: Vec<u32> = self.guests.iter().filter(is_startable).map(|it| *it.0).collect();
+        let mut vmids = Vec::new();
+        for (&vmid, guest) in &self.guests {
+            if self.is_startable(vmid, guest) {
+                vmids.push(vmid);
+            }
+        }
         self.ledger.open_episodes(&vmids, now);
         vmids.into_iter().map(|vmid| (vmid, self.objection(vmid))).collect()
+    }
+
+    /// Whether the guest should run but is down, and neither the boot nor HA is going to start it.
+    fn is_startable(&self, vmid: u32, guest: &GuestFacts) -> bool {
+        let has_had_turn = match guest.ha {
+            Some(state) => state == HaState::GaveUp,
+            None => !self.is_bulk_start_running(Starter::Boot) || self.last_start(vmid).is_some(),
+        };
+        let is_down = !guest.has_process || self.silent.contains(&vmid);
+        guest.should_run && has_had_turn && is_down && !self.is_held_by_task(vmid)
     }
 
     /// How the guests are doing. If the service does not run, no guest waits.
     pub fn status(&self, service_runs: bool) -> BootStatus {
         let mut status = BootStatus::default();
-        let waiting = self.waiting().filter(|(vmid, _)| service_runs && !self.runs(*vmid));
-        status.waiting = waiting.map(|(vmid, waiting)| (vmid, waiting.disks.clone())).collect();
-        // If "Start all" is stopped or fails, the remaining guests never get their turn.
-        let is_boot_cut_short = self
-            .bulk_start(Starter::Boot)
-            .is_some_and(|task| matches!(task.status, TaskStatus::Stopped | TaskStatus::Failed(_)));
+        for (vmid, waiting) in self.waiting() {
+            if service_runs && !self.runs(vmid) {
+                status.waiting.insert(vmid, waiting.disks.clone());
+            }
+        }
         for (&vmid, guest) in self.guests.iter().filter(|(_, guest)| guest.should_run) {
             status.wanted += 1;
-            status.running += usize::from(self.runs(vmid));
-            let has_entry = self.ledger.entries.contains_key(&vmid);
-            let is_left_out =
-                is_boot_cut_short && guest.ha.is_none() && self.last_start(vmid).is_none();
-            let close_reason = self.objection(vmid).filter(|_| has_entry || is_left_out);
-            let has_run = self.has_started(vmid) || close_reason == Some(CloseReason::HasRun);
-            let is_to_come = status.waiting.contains_key(&vmid)
-                || self.is_starting(vmid)
-                || guest.ha == Some(HaState::Active);
-            let was_due = has_entry || is_left_out || self.last_start(vmid).is_some();
-            if was_due && !has_run && !is_to_come && !self.runs(vmid) {
-                status.down.insert(vmid, close_reason);
+            if self.runs(vmid) {
+                status.running += 1;
+                continue;
             }
-            let is_listed = status.waiting.contains_key(&vmid) || status.down.contains_key(&vmid);
-            if is_listed && self.silent.contains(&vmid) {
+            if !status.waiting.contains_key(&vmid) {
+                if !self.stays_down(vmid, guest) {
+                    continue;
+                }
+                status.down.insert(vmid, self.own_objection(vmid, guest));
+            }
+            if self.silent.contains(&vmid) {
                 status.silent.insert(vmid);
             }
         }
         status
     }
+
+    /// Whether a guest that neither runs nor waits was due to start, has not run, and is not about
+    /// to be started by Proxmox VE or HA.
+    fn stays_down(&self, vmid: u32, guest: &GuestFacts) -> bool {
+        let was_due = self.is_accounted_for(vmid, guest) || self.last_start(vmid).is_some();
+        let has_run =
+            self.has_started(vmid) || self.own_objection(vmid, guest) == Some(CloseReason::HasRun);
+        let is_to_come = self.is_starting(vmid) || guest.ha == Some(HaState::Active);
+        was_due && !has_run && !is_to_come
+    }
+
+    /// Returns the objection to a guest if that is why it is down. A start that has failed without
+    /// this tool has its reason in Proxmox VE's task log.
+    fn own_objection(&self, vmid: u32, guest: &GuestFacts) -> Option<CloseReason> {
+        if self.is_accounted_for(vmid, guest) { self.objection(vmid) } else { None }
+    }
+
+    /// Whether this tool answers for the guest: it is in the ledger, or it never had its turn
+    /// because "Start all" was stopped or has failed.
+    fn is_accounted_for(&self, vmid: u32, guest: &GuestFacts) -> bool {
+        if self.ledger.entries.contains_key(&vmid) {
+            return true;
+        }
+        let Some(start_all) = self.bulk_start(Starter::Boot) else { return false };
+        matches!(start_all.status, TaskStatus::Stopped | TaskStatus::Failed(_))
+            && guest.ha.is_none()
+            && self.last_start(vmid).is_none()
+    }
 }
 
-/// Records the initiator of each bulk start. A task that ended before its initiator could be read
-/// is attributed to the service or the boot, if their bulk start has not been seen yet.
+/// Records the starter of each bulk start.
 fn record_bulk_starts(ledger: &mut Ledger, tasks: &[TaskFacts]) {
     let mut unread = Vec::new();
     for task in tasks {
@@ -255,15 +305,33 @@ fn record_bulk_starts(ledger: &mut Ledger, tasks: &[TaskFacts]) {
             _ => {}
         }
     }
-    let is_known =
-        |starter, since| ledger.bulk_starts.iter().any(|it| it.0 >= since && it.1 == starter);
-    let asked = ledger.asked.filter(|asked| !is_known(Starter::Deferred, *asked));
-    let lacks_boot = !ledger.is_start_all_over && !is_known(Starter::Boot, Duration::ZERO);
-    ledger.bulk_starts.extend(unread.iter().map(|task| match asked {
-        // A successful task changes nothing, and must not mask a bulk start that is still to come.
-        _ if task.status == TaskStatus::Done => (task.begun, Starter::Person),
-        Some(asked) if task.begun >= asked => (task.begun, Starter::Deferred),
-        _ if lacks_boot => (task.begun, Starter::Boot),
-        _ => (task.begun, Starter::Person),
-    }));
+    // These are only added afterwards, so that one presumption does not rest on another.
+    let mut presumed = Vec::new();
+    for task in unread {
+        presumed.push((task.begun, presumed_starter(ledger, task)));
+    }
+    ledger.bulk_starts.extend(presumed);
+}
+
+/// Attributes a bulk start that ended before its starter could be read: to the service or the boot
+/// if their bulk start has not been seen yet, and otherwise to a person.
+fn presumed_starter(ledger: &Ledger, task: &TaskFacts) -> Starter {
+    // A successful task changes nothing, and must not mask a bulk start that is still to come.
+    if task.status == TaskStatus::Done {
+        return Starter::Person;
+    }
+    if let Some(asked) = ledger.asked {
+        if task.begun >= asked && !has_bulk_start(ledger, Starter::Deferred, asked) {
+            return Starter::Deferred;
+        }
+    }
+    if !ledger.is_start_all_over && !has_bulk_start(ledger, Starter::Boot, Duration::ZERO) {
+        return Starter::Boot;
+    }
+    Starter::Person
+}
+
+/// Whether the ledger has a bulk start of this starter that began at `since` or later.
+fn has_bulk_start(ledger: &Ledger, starter: Starter, since: Duration) -> bool {
+    ledger.bulk_starts.iter().any(|(begun, of)| *begun >= since && *of == starter)
 }

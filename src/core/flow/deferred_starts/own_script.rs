@@ -3,7 +3,7 @@
 //! `start` runs the script again, once, before it gives up ([`crate::flow::start`]).
 
 use crate::facts::boot::{Starter, TaskKind, TaskStatus};
-use crate::flow::deferred_starts::ledger::{EntryState, WaitingGuest};
+use crate::flow::deferred_starts::ledger::{EntryState, LedgerEntry, WaitingGuest};
 use crate::flow::world::NodeReader;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -28,18 +28,25 @@ impl ScriptSuccess {
 
 /// If the service has asked for this attempt, returns when the guest's episode began.
 pub fn episode_of_attempt(node: &impl NodeReader, vmid: u32, starter: Starter) -> Option<Duration> {
-    let entry = node.ledger().ok()?.entries.remove(&vmid)?;
-    let is_asked_for = match (starter, entry.state) {
-        (Starter::Deferred, _) => true,
-        // The service has handed it back to HA. A backup also calls the hook, but has no start
-        // task. A service that was stopped has not noticed that the guest has run since.
-        (Starter::Program, EntryState::Waiting(WaitingGuest { asked: Some(asked), .. })) => {
-            let mut starts = node.tasks();
-            starts.retain(|task| task.kind == TaskKind::Start(vmid) && task.begun >= asked);
-            let has = |status| starts.iter().any(|task| task.status == status);
-            has(TaskStatus::Running) && !has(TaskStatus::Done)
-        }
-        _ => false,
+    let Ok(ledger) = node.ledger() else { return None };
+    let entry = ledger.entries.get(&vmid)?;
+    match starter {
+        Starter::Deferred => Some(entry.episode),
+        Starter::Program if follows_hand_back(node, vmid, entry) => Some(entry.episode),
+        Starter::Program | Starter::Person | Starter::Boot => None,
+    }
+}
+
+/// Whether HA is starting the guest because the service has handed it back.
+fn follows_hand_back(node: &impl NodeReader, vmid: u32, entry: &LedgerEntry) -> bool {
+    let EntryState::Waiting(WaitingGuest { asked: Some(asked), .. }) = entry.state else {
+        return false;
     };
-    is_asked_for.then_some(entry.episode)
+    let mut starts = node.tasks();
+    starts.retain(|task| task.kind == TaskKind::Start(vmid) && task.begun >= asked);
+    // A backup also calls the hook, but has no start task.
+    let is_starting = starts.iter().any(|task| task.status == TaskStatus::Running);
+    // A service that was stopped has not noticed that the guest has run since.
+    let has_run = starts.iter().any(|task| task.status == TaskStatus::Done);
+    is_starting && !has_run
 }

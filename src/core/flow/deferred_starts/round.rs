@@ -1,7 +1,7 @@
 //! One round of the deferred start service: updates each guest's ledger entry and picks the guests
 //! to start now. No I/O.
 
-use crate::facts::boot::{HaState, Starter, TaskFacts, TaskStatus, Units};
+use crate::facts::boot::{GuestFacts, HaState, Starter, TaskFacts, TaskStatus, Units};
 use crate::flow::deferred_starts::ledger::{
     CloseReason, DiskState, EntryState, LedgerEntry, WaitingGuest,
 };
@@ -52,26 +52,288 @@ pub struct RoundDecision {
     pub is_last: bool,
 }
 
+/// What has come of a try that the service has asked for.
+enum TryOutcome {
+    UnderWay,
+    /// Ceph is away again. The start fails for that reason, so it does not count.
+    CutOffByCeph,
+    /// Proxmox VE has made no start, for a reason that does not count.
+    NotMade,
+    /// The hook has refused the start, and left a note.
+    DeferredAgain,
+    /// It counts as a failure. This is Proxmox VE's error, if there is one.
+    Failed(Option<String>),
+}
+
+/// A waiting guest that a bulk start would start.
+struct QueuedGuest<'a> {
+    vmid: u32,
+    order: u32,
+    waiting: &'a WaitingGuest,
+    is_ready: bool,
+}
+
 impl Round {
     pub fn decide(mut self) -> RoundDecision {
-        self.node.ledger.is_start_all_over |= !self.units.is_booting;
+        if !self.units.is_booting {
+            self.node.ledger.is_start_all_over = true;
+        }
         // A guest that is given up would still be started by the bulk start that has it.
-        self.service.is_time_over &= !self.is_bulk_start_running();
+        if self.is_bulk_start_running() {
+            self.service.is_time_over = false;
+        }
         self.add_failed_starts();
         let mut failed = Vec::new();
         for (vmid, entry) in self.node.ledger.entries.clone() {
             let EntryState::Waiting(waiting) = entry.state else { continue };
-            let state = match self.advance(vmid, waiting, &mut failed) {
-                Ok(waiting) => EntryState::Waiting(waiting),
-                Err(close_reason) => EntryState::Closed { close_reason, is_reported: false },
-            };
+            let state = self.advance(vmid, waiting, &mut failed);
             self.node.ledger.entries.insert(vmid, LedgerEntry { state, ..entry });
         }
         let start = if self.is_bulk_start_running() { Vec::new() } else { self.due_in_order() };
-        let ready = self.node.waiting().filter(|(vmid, it)| self.ready_since(*vmid, it).is_some());
-        let ready = ready.map(|(vmid, _)| vmid);
-        let hand_back: Vec<u32> =
-            ready.filter(|it| self.ha(*it) == Some(HaState::GaveUp)).collect();
+        let hand_back = self.due_for_ha();
+        self.record_requests(&start, &hand_back);
+        let is_last = self.service.is_time_over || self.is_all_done();
+        RoundDecision { node: self.node, failed, start, hand_back, is_last }
+    }
+
+    /// Adds the guests whose start failed without a note from the hook. Proxmox VE maps container
+    /// volumes and cloud-init images before it calls the hook, and a guest may have no hook.
+    fn add_failed_starts(&mut self) {
+        if !self.service.was_ceph_late || self.node.ledger.is_past_boot {
+            return;
+        }
+        for (&vmid, guest) in &self.node.guests {
+            if !guest.is_on_ceph || self.node.ledger.entries.contains_key(&vmid) {
+                continue;
+            }
+            // An entry with such an objection is closed at once, and root is told why.
+            let is_of_interest = self.node.objection(vmid).is_none_or(|it| it.needs_attention());
+            if is_of_interest && self.has_missed_start(vmid, guest) {
+                let entry = LedgerEntry::waiting(Duration::ZERO, String::new());
+                self.node.ledger.entries.insert(vmid, entry);
+            }
+        }
+    }
+
+    /// Whether the guest's start at boot is over, is going to fail, or will never be made.
+    fn has_missed_start(&self, vmid: u32, guest: &GuestFacts) -> bool {
+        let Some(start) = self.node.last_start(vmid) else {
+            return guest.ha.is_none() && self.is_start_all_aborted();
+        };
+        if start.status == TaskStatus::Running {
+            return self.disks.get(&vmid).is_some_and(DiskState::is_away);
+        }
+        true
+    }
+
+    /// Whether "Start all" has failed, and the starts that it began are over. It aborts if the node
+    /// loses its quorum, and the later guests are never tried.
+    fn is_start_all_aborted(&self) -> bool {
+        let node = &self.node;
+        let Some(start_all) = node.bulk_start(Starter::Boot) else { return false };
+        matches!(start_all.status, TaskStatus::Failed(_))
+            && !node.guests.keys().any(|vmid| node.is_starting(*vmid))
+    }
+
+    /// Returns the next state of a waiting guest, and adds a try that has failed to `failed`.
+    fn advance(
+        &self,
+        vmid: u32,
+        mut waiting: WaitingGuest,
+        failed: &mut Vec<(u32, Option<String>)>,
+    ) -> EntryState {
+        let node = &self.node;
+        if let Some(objection) = node.objection(vmid) {
+            // The objection came too late, as when a bulk start is stopped after QEMU's launch.
+            if node.has_started(vmid) {
+                return closed(CloseReason::HasRun);
+            }
+            if self.may_still_start(vmid, &objection) {
+                return EntryState::Waiting(waiting);
+            }
+            return closed(objection);
+        }
+
+        let is_on_ceph = node.guests.get(&vmid).is_some_and(|guest| guest.is_on_ceph);
+        let disks = match self.disks.get(&vmid) {
+            _ if !is_on_ceph => DiskState::Ready,
+            Some(disks) => disks.clone(),
+            // The guest has begun to wait since the check. It is left to the next round, if any.
+            None if self.service.is_time_over => waiting.disks.clone(),
+            None => return EntryState::Waiting(waiting),
+        };
+        self.record_disks(vmid, &mut waiting, disks);
+        // Its start has failed, but its QEMU answers.
+        if !waiting.disks.is_away() && node.runs(vmid) && self.before.runs(vmid) {
+            return closed(CloseReason::HasRun);
+        }
+
+        if let Some(asked) = waiting.asked {
+            match self.try_outcome(vmid, asked, &waiting.disks) {
+                TryOutcome::UnderWay => {}
+                TryOutcome::CutOffByCeph | TryOutcome::NotMade => waiting.asked = None,
+                TryOutcome::DeferredAgain => self.pause_before_next_try(&mut waiting),
+                TryOutcome::Failed(error) => {
+                    self.pause_before_next_try(&mut waiting);
+                    waiting.failures += 1;
+                    // HA has made several tries of its own.
+                    if waiting.failures >= TRIES || self.ha(vmid).is_some() {
+                        return closed(CloseReason::Failed(error));
+                    }
+                    failed.push((vmid, error));
+                }
+            }
+        }
+
+        if self.has_living_client(&waiting) {
+            return closed(CloseReason::InUse);
+        }
+        if self.service.is_time_over {
+            return closed(CloseReason::TimedOut);
+        }
+        EntryState::Waiting(waiting)
+    }
+
+    /// Records the state of the guest's disks, and since when they have been in it.
+    fn record_disks(&self, vmid: u32, waiting: &mut WaitingGuest, disks: DiskState) {
+        // While the guest is busy, the client is probably its task's or its own QEMU's.
+        let is_own_client = matches!(disks, DiskState::InUse(_)) && self.node.is_busy(vmid);
+        if discriminant(&disks) != discriminant(&waiting.disks) || is_own_client {
+            waiting.since = self.now;
+        }
+        waiting.disks = disks;
+    }
+
+    /// Ends a try. The next is due once Ceph has dropped any client that this one has left.
+    fn pause_before_next_try(&self, waiting: &mut WaitingGuest) {
+        waiting.asked = None;
+        waiting.since = self.now + self.service.watcher_grace;
+    }
+
+    /// Whether another client has kept a disk open for longer than a dead one could.
+    fn has_living_client(&self, waiting: &WaitingGuest) -> bool {
+        matches!(waiting.disks, DiskState::InUse(_))
+            && self.checked >= waiting.since + self.service.watcher_grace * ALIVE_AFTER
+    }
+
+    /// Whether a start is under way that may succeed despite an objection. The guests of a stopped
+    /// bulk start wait for each other's starts, so that root gets one mail about all of them.
+    fn may_still_start(&self, vmid: u32, objection: &CloseReason) -> bool {
+        let node = &self.node;
+        if node.is_starting(vmid) || self.is_bulk_start_running() {
+            return true;
+        }
+        *objection == CloseReason::BulkStartStopped
+            && node.ledger.entries.keys().any(|other| node.is_starting(*other))
+    }
+
+    fn ha(&self, vmid: u32) -> Option<HaState> {
+        self.node.guests.get(&vmid)?.ha
+    }
+
+    /// Evaluates the try that was asked for at that time, for a guest that does not run.
+    fn try_outcome(&self, vmid: u32, asked: Duration, disks: &DiskState) -> TryOutcome {
+        let node = &self.node;
+        let start = node.last_start(vmid).filter(|task| task.begun >= asked);
+        if disks.is_away() && start.is_some() {
+            return TryOutcome::CutOffByCeph;
+        }
+        if !self.is_try_over(vmid) {
+            return TryOutcome::UnderWay;
+        }
+        let was_deferred = node.notes.get(&vmid).is_some_and(|note| note.at >= asked);
+        if let Some(start) = start {
+            return if was_deferred { TryOutcome::DeferredAgain } else { failure_of(start) };
+        }
+        // An earlier service may have been killed before it sent its request.
+        let may_be_unsent = asked < self.service.began;
+        if was_deferred || may_be_unsent || node.is_busy(vmid) {
+            return TryOutcome::NotMade;
+        }
+        match node.bulk_start(Starter::Deferred) {
+            Some(bulk_start) if bulk_start.begun >= asked => failure_of(bulk_start),
+            _ => TryOutcome::Failed(None),
+        }
+    }
+
+    fn is_try_over(&self, vmid: u32) -> bool {
+        let node = &self.node;
+        // Only a check that began after a start had failed can show whether Ceph was the cause.
+        if self.before.last_start(vmid) != node.last_start(vmid) {
+            return false;
+        }
+        if node.is_starting(vmid) || node.silent.contains(&vmid) {
+            return false;
+        }
+        match self.ha(vmid) {
+            Some(state) => state == HaState::GaveUp,
+            None => !self.is_bulk_start_running(),
+        }
+    }
+
+    /// Whether our bulk start may still start guests. Its task takes precedence over its unit,
+    /// because the unit hangs if the task is stopped in the web interface.
+    fn is_bulk_start_running(&self) -> bool {
+        let asked = self.node.ledger.asked.unwrap_or(Duration::ZERO);
+        match self.node.bulk_start(Starter::Deferred) {
+            Some(task) if task.begun >= asked => task.may_start_guests(),
+            _ => self.units.has_bulk_start,
+        }
+    }
+
+    /// Whether the guest's disks are ready, its next try is due, and nothing else is working on it.
+    fn is_ready(&self, vmid: u32, waiting: &WaitingGuest) -> bool {
+        let is_due = waiting.disks == DiskState::Ready && waiting.since <= self.now;
+        let is_free = waiting.asked.is_none() && !self.node.is_busy(vmid) && !self.node.runs(vmid);
+        is_due && is_free
+    }
+
+    /// Returns the guests to start now. Proxmox VE keeps the order within one bulk start, so a
+    /// guest that is due takes the ready guests before it along.
+    fn due_in_order(&self) -> Vec<u32> {
+        let mut queue = Vec::new();
+        for (vmid, waiting) in self.node.waiting() {
+            let Some(guest) = self.node.guests.get(&vmid) else { continue };
+            if guest.ha.is_none() {
+                let is_ready = self.is_ready(vmid, waiting);
+                queue.push(QueuedGuest { vmid, order: guest.order, waiting, is_ready });
+            }
+        }
+        let (ready, late): (Vec<_>, Vec<_>) = queue.iter().partition(|guest| guest.is_ready);
+        let mut due_orders = Vec::new();
+        for guest in &ready {
+            if !late.iter().any(|other| self.waits_for(guest, other)) {
+                due_orders.push(guest.order);
+            }
+        }
+        let Some(last_order) = due_orders.into_iter().max() else { return Vec::new() };
+        ready.iter().filter(|guest| guest.order <= last_order).map(|guest| guest.vmid).collect()
+    }
+
+    /// Whether a ready guest waits for one that is not ready. It does if that one comes earlier:
+    /// for a while, or until Ceph has dropped that guest's dead clients.
+    fn waits_for(&self, ready: &QueuedGuest<'_>, late: &QueuedGuest<'_>) -> bool {
+        if late.order >= ready.order {
+            return false;
+        }
+        let may_have_dead_client = matches!(late.waiting.disks, DiskState::InUse(_))
+            && self.checked < late.waiting.since + self.service.watcher_grace;
+        may_have_dead_client || self.checked < ready.waiting.since + STARTUP_ORDER_WAIT
+    }
+
+    /// Returns the ready guests that HA has given up.
+    fn due_for_ha(&self) -> Vec<u32> {
+        let mut due = Vec::new();
+        for (vmid, waiting) in self.node.waiting() {
+            if self.ha(vmid) == Some(HaState::GaveUp) && self.is_ready(vmid, waiting) {
+                due.push(vmid);
+            }
+        }
+        due
+    }
+
+    /// Notes in the ledger that the service is about to ask for these starts.
+    fn record_requests(&mut self, start: &[u32], hand_back: &[u32]) {
         for (vmid, entry) in &mut self.node.ledger.entries {
             let EntryState::Waiting(waiting) = &mut entry.state else { continue };
             if start.contains(vmid) || hand_back.contains(vmid) {
@@ -81,206 +343,61 @@ impl Round {
         if !start.is_empty() {
             self.node.ledger.asked = Some(self.now);
         }
-        let is_last = self.service.is_time_over || self.is_all_done();
-        RoundDecision { node: self.node, failed, start, hand_back, is_last }
-    }
-
-    /// Adds the guests whose start failed without a note from the hook. Proxmox VE maps container
-    /// volumes and cloud-init images before it calls the hook, and a guest may have no hook.
-    fn add_failed_starts(&mut self) {
-        let Self { disks, node, service, .. } = self;
-        if !service.was_ceph_late || node.ledger.is_past_boot {
-            return;
-        }
-        // "Start all" aborts if the node loses its quorum, and the later guests are never tried.
-        let boot = node.bulk_start(Starter::Boot);
-        let is_aborted = boot.is_some_and(|task| matches!(task.status, TaskStatus::Failed(_)))
-            && !node.guests.keys().any(|vmid| node.is_starting(*vmid));
-        for (&vmid, guest) in node.guests.iter().filter(|(_, guest)| guest.is_on_ceph) {
-            let has_failed = match node.last_start(vmid).map(|task| &task.status) {
-                Some(TaskStatus::Running) => disks.get(&vmid).is_some_and(DiskState::is_away),
-                Some(_) => true,
-                None => is_aborted && guest.ha.is_none(),
-            };
-            if has_failed && node.objection(vmid).is_none_or(|it| it.needs_attention()) {
-                let entry = || LedgerEntry::waiting(Duration::ZERO, String::new());
-                node.ledger.entries.entry(vmid).or_insert_with(entry);
-            }
-        }
-    }
-
-    /// Returns the guest's new waiting state, or the reason to close its entry.
-    fn advance(
-        &self,
-        vmid: u32,
-        mut waiting: WaitingGuest,
-        failed: &mut Vec<(u32, Option<String>)>,
-    ) -> Result<WaitingGuest, CloseReason> {
-        let Self { node, now, .. } = self;
-        match node.objection(vmid) {
-            None => {}
-            // The objection came too late, as when a bulk start is stopped after QEMU's launch.
-            Some(_) if node.has_started(vmid) => return Err(CloseReason::HasRun),
-            Some(close_reason) if self.may_still_start(vmid, &close_reason) => return Ok(waiting),
-            Some(close_reason) => return Err(close_reason),
-        }
-        let is_on_ceph = node.guests.get(&vmid).is_some_and(|guest| guest.is_on_ceph);
-        let checked_state =
-            if is_on_ceph { self.disks.get(&vmid) } else { Some(&DiskState::Ready) };
-        let Some(disks) =
-            checked_state.or(self.service.is_time_over.then_some(&waiting.disks)).cloned()
-        else {
-            return Ok(waiting);
-        };
-        // While the guest is busy, the client is probably its task's or its own QEMU's.
-        let is_own_client = matches!(disks, DiskState::InUse(_)) && node.is_busy(vmid);
-        if discriminant(&disks) != discriminant(&waiting.disks) || is_own_client {
-            waiting.since = *now;
-        }
-        waiting.disks = disks;
-        if waiting.disks.is_away() {
-            // An attempt that is under way fails because Ceph is unavailable, so it does not count.
-            waiting.asked.take_if(|asked| self.start_since(vmid, *asked).is_some());
-        } else if node.runs(vmid) && self.before.runs(vmid) {
-            // Its start has failed, but its QEMU answers.
-            return Err(CloseReason::HasRun);
-        }
-        if let Some(asked) = waiting.asked.take_if(|_| self.is_try_over(vmid)) {
-            let failure = self.failure(vmid, asked);
-            if failure.is_some() || self.start_since(vmid, asked).is_some() {
-                waiting.since = *now + self.service.watcher_grace;
-            }
-            if let Some(error) = failure {
-                waiting.failures += 1;
-                if waiting.failures >= TRIES || self.ha(vmid).is_some() {
-                    return Err(CloseReason::Failed(error));
-                }
-                failed.push((vmid, error));
-            }
-        }
-        let is_alive = self.checked >= waiting.since + self.service.watcher_grace * ALIVE_AFTER;
-        match waiting.disks {
-            DiskState::InUse(_) if is_alive => Err(CloseReason::InUse),
-            _ if self.service.is_time_over => Err(CloseReason::TimedOut),
-            _ => Ok(waiting),
-        }
-    }
-
-    /// Whether a start is under way that may succeed despite an objection. The guests of a stopped
-    /// bulk start wait for each other's starts, so that root gets one mail about all of them.
-    fn may_still_start(&self, vmid: u32, objection: &CloseReason) -> bool {
-        let Self { node, .. } = self;
-        let is_any_starting = || node.ledger.entries.keys().any(|other| node.is_starting(*other));
-        node.is_starting(vmid)
-            || self.is_bulk_start_running()
-            || *objection == CloseReason::BulkStartStopped && is_any_starting()
-    }
-
-    fn ha(&self, vmid: u32) -> Option<HaState> {
-        self.node.guests.get(&vmid)?.ha
-    }
-
-    fn start_since(&self, vmid: u32, asked: Duration) -> Option<&TaskFacts> {
-        self.node.last_start(vmid).filter(|task| task.begun >= asked)
-    }
-
-    fn is_try_over(&self, vmid: u32) -> bool {
-        // Only a check that began after a start had failed can show whether Ceph was the cause.
-        self.before.last_start(vmid) == self.node.last_start(vmid)
-            && !self.node.is_starting(vmid)
-            && !self.node.silent.contains(&vmid)
-            && self.ha(vmid).map_or(!self.is_bulk_start_running(), |ha| ha == HaState::GaveUp)
-    }
-
-    /// Evaluates an attempt that left the guest stopped. Returns `None` if it does not count as a
-    /// failure, and otherwise Proxmox VE's error, if any.
-    fn failure(&self, vmid: u32, asked: Duration) -> Option<Option<String>> {
-        let node = &self.node;
-        let start = self.start_since(vmid, asked);
-        let was_deferred = node.notes.get(&vmid).is_some_and(|note| note.at >= asked);
-        let was_left_out = start.is_none() && (asked < self.service.began || node.is_busy(vmid));
-        if was_deferred || was_left_out {
-            return None;
-        }
-        let bulk_start = node.bulk_start(Starter::Deferred).filter(|task| task.begun >= asked);
-        Some(match start.or(bulk_start).map(|task| &task.status) {
-            Some(TaskStatus::Failed(error)) => Some(error.clone()),
-            _ => None,
-        })
-    }
-
-    /// Whether our bulk start may still start guests. Its task takes precedence over its unit,
-    /// because the unit hangs if the task is stopped in the web interface.
-    fn is_bulk_start_running(&self) -> bool {
-        let Self { node, units, .. } = self;
-        let task = node.bulk_start(Starter::Deferred);
-        match task.filter(|task| Some(task.begun) >= node.ledger.asked) {
-            Some(task) => task.may_start_guests(),
-            None => units.has_bulk_start,
-        }
-    }
-
-    /// Returns the time since which the guest has been ready to start, or `None` if it is not
-    /// ready.
-    fn ready_since(&self, vmid: u32, waiting: &WaitingGuest) -> Option<Duration> {
-        let is_ready = waiting.disks == DiskState::Ready && waiting.since <= self.now;
-        let is_free = waiting.asked.is_none() && !self.node.is_busy(vmid) && !self.node.runs(vmid);
-        (is_ready && is_free).then_some(waiting.since)
-    }
-
-    /// The guests to start now. Proxmox VE keeps the order within one bulk start, so a ready guest
-    /// only waits for earlier ones that are not ready: for a while, or until Ceph has dropped their
-    /// dead clients.
-    fn due_in_order(&self) -> Vec<u32> {
-        let queue = self.node.waiting().filter_map(|(vmid, waiting)| {
-            let guest = self.node.guests.get(&vmid).filter(|guest| guest.ha.is_none())?;
-            Some((vmid, guest.order, waiting, self.ready_since(vmid, waiting)))
-        });
-        let queue: Vec<_> = queue.collect();
-        let is_due = |order: u32, since: Duration| {
-            let mut late = queue.iter().filter(|(_, it, _, ready)| *it < order && ready.is_none());
-            late.all(|(_, _, waiting, _)| {
-                let may_be_dead = matches!(waiting.disks, DiskState::InUse(_))
-                    && self.checked < waiting.since + self.service.watcher_grace;
-                !may_be_dead && self.checked >= since + STARTUP_ORDER_WAIT
-            })
-        };
-        let ready = queue.iter().filter_map(|(vmid, order, _, at)| Some((*vmid, *order, (*at)?)));
-        let due = ready.clone().filter(|(_, order, since)| is_due(*order, *since));
-        let last_due_order = due.map(|(_, order, _)| order).max();
-        ready
-            .filter(|(_, order, _)| Some(*order) <= last_due_order)
-            .map(|(vmid, ..)| vmid)
-            .collect()
     }
 
     /// Whether no guest waits, and Proxmox VE and HA have none left to try.
     fn is_all_done(&self) -> bool {
-        let Self { node, units, .. } = self;
-        let is_waiting = |entry: &LedgerEntry| matches!(entry.state, EntryState::Waiting(_));
-        // After a stop in the web interface this unit hangs too.
+        let node = &self.node;
+        let mut entries = node.ledger.entries.values();
+        let is_any_waiting = entries.any(|entry| matches!(entry.state, EntryState::Waiting(_)));
+        if is_any_waiting || self.is_booting() || self.is_bulk_start_running() {
+            return false;
+        }
+        node.ledger.is_past_boot
+            || node.guests.iter().all(|(vmid, guest)| self.is_settled(*vmid, guest))
+    }
+
+    /// Whether "Start all" may still start guests. Its unit also hangs after a stop in the web
+    /// interface.
+    fn is_booting(&self) -> bool {
+        let node = &self.node;
         let has_stop_taken_effect =
             node.tasks.iter().any(|task| node.ends_episodes(task) && !task.may_start_guests());
-        let is_booting = units.is_booting && !has_stop_taken_effect;
-        let is_settled = |vmid: u32| {
-            let guest = &node.guests[&vmid];
-            let is_unchecked = guest.is_on_ceph && !self.disks.contains_key(&vmid);
-            let may_come = guest.ha == Some(HaState::Active)
-                || node.last_start(vmid).is_some() && is_unchecked;
-            !node.is_starting(vmid)
-                && (!may_come || node.runs(vmid) || node.objection(vmid).is_some())
-        };
-        !node.ledger.entries.values().any(is_waiting)
-            && !is_booting
-            && !self.is_bulk_start_running()
-            && (node.ledger.is_past_boot || node.guests.keys().copied().all(is_settled))
+        self.units.is_booting && !has_stop_taken_effect
+    }
+
+    /// Whether a guest that does not wait cannot come to need the service in this boot either.
+    fn is_settled(&self, vmid: u32, guest: &GuestFacts) -> bool {
+        let node = &self.node;
+        if node.is_starting(vmid) {
+            return false;
+        }
+        if node.runs(vmid) || node.objection(vmid).is_some() {
+            return true;
+        }
+        // Only the next check can show whether its start has failed for lack of Ceph.
+        let awaits_check =
+            guest.is_on_ceph && node.last_start(vmid).is_some() && !self.disks.contains_key(&vmid);
+        guest.ha != Some(HaState::Active) && !awaits_check
+    }
+}
+
+fn closed(close_reason: CloseReason) -> EntryState {
+    EntryState::Closed { close_reason, is_reported: false }
+}
+
+/// Counts a task that has not started the guest as a failed try.
+fn failure_of(task: &TaskFacts) -> TryOutcome {
+    match &task.status {
+        TaskStatus::Failed(error) => TryOutcome::Failed(Some(error.clone())),
+        _ => TryOutcome::Failed(None),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::boot::{GuestFacts, TaskKind};
+    use crate::facts::boot::TaskKind;
     use crate::flow::deferred_starts::ledger::Ledger;
 
     fn task(kind: TaskKind, begun: u64, status: TaskStatus) -> TaskFacts {

@@ -1,7 +1,7 @@
 //! The main loop of the deferred start service: opens the ledger and runs [`Round`]s until no guest
 //! is waiting.
 
-use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, EntryState};
+use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, EntryState, Ledger};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::flow::deferred_starts::round::{Round, ServiceFacts};
 use crate::flow::world::{BootStatus, FlowEvent, NodeReader, World};
@@ -25,6 +25,12 @@ pub enum ServiceEnd {
     ShuttingDown,
 }
 
+/// What follows a round.
+enum AfterRound {
+    NextRound,
+    End(ServiceEnd),
+}
+
 /// The service's in-memory state. Losing it in a restart does not keep any guest from starting.
 pub struct Service {
     began: Duration,
@@ -35,6 +41,7 @@ pub struct Service {
     has_reported: bool,
     last_decision: Duration,
     end: ServiceEnd,
+    /// The waiting guests as they were last logged, and when that was.
     last_status: (Duration, BootStatus),
 }
 
@@ -48,7 +55,8 @@ impl Service {
     ) -> Result<Self> {
         let mut ledger = world.node().ledger()?;
         // An earlier service may have been killed while it waited for Ceph.
-        let was_ceph_late = std::mem::replace(&mut ledger.is_open, true);
+        let was_ceph_late = ledger.is_open;
+        ledger.is_open = true;
         ledger.open_episodes(vmids, asked_at);
         world.write_ledger(&ledger)?;
         Ok(Self {
@@ -70,8 +78,8 @@ impl Service {
         // cannot be written.
         while world.now() < deadline.max(self.last_decision) + LONG_WAIT {
             match self.play_round(world, deadline) {
-                Ok(Some(end)) => return end,
-                Ok(None) => {}
+                Ok(AfterRound::End(end)) => return end,
+                Ok(AfterRound::NextRound) => {}
                 Err(error) => world.report(FlowEvent::Error(&error)),
             }
             world.sleep(PAUSE);
@@ -79,19 +87,23 @@ impl Service {
         ServiceEnd::TimedOut
     }
 
-    fn play_round(&mut self, world: &impl World, deadline: Duration) -> Result<Option<ServiceEnd>> {
+    fn play_round(&mut self, world: &impl World, deadline: Duration) -> Result<AfterRound> {
         let before = NodeReading::read(world.node())?;
         let checked = world.now();
         let disks = world.check_disks(&self.guests_to_check(&before));
         self.has_checked = true;
-        self.was_ceph_late |=
-            world.now() >= checked + SLOW_CHECK || disks.values().any(DiskState::is_away);
+        if world.now() >= checked + SLOW_CHECK || disks.values().any(DiskState::is_away) {
+            self.was_ceph_late = true;
+        }
 
         // Read the units before the tasks that they create.
         let units = world.units()?;
         let node = NodeReading::read_with_qemus(world.node())?;
-        if units.is_shutting_down || !units.has_quorum {
-            return Ok(units.is_shutting_down.then_some(ServiceEnd::ShuttingDown));
+        if units.is_shutting_down {
+            return Ok(AfterRound::End(ServiceEnd::ShuttingDown));
+        }
+        if !units.has_quorum {
+            return Ok(AfterRound::NextRound);
         }
         let now = world.now();
         let is_time_over = now >= deadline;
@@ -114,18 +126,35 @@ impl Service {
             world.start_guests(&decision.start)?;
         }
         self.report(world, &mut decision.node, decision.is_last)?;
-        Ok(decision.is_last.then_some(if is_time_over { ServiceEnd::TimedOut } else { self.end }))
+        if !decision.is_last {
+            return Ok(AfterRound::NextRound);
+        }
+        Ok(AfterRound::End(if is_time_over { ServiceEnd::TimedOut } else { self.end }))
     }
 
-    /// The waiting guests, and during the boot those that were tried and are not up. The first
-    /// round checks them all, to learn whether Ceph is late.
     fn guests_to_check(&self, node: &NodeReading) -> Vec<u32> {
-        let is_due = |vmid| {
-            let is_tried = !self.has_checked || node.last_start(vmid).is_some();
-            node.ledger.entries.contains_key(&vmid) || is_tried && !node.ledger.is_past_boot
-        };
-        let vmids = node.guests.iter().filter(|(_, guest)| guest.is_on_ceph).map(|(vmid, _)| *vmid);
-        vmids.filter(|vmid| is_due(*vmid) && node.objection(*vmid).is_none()).collect()
+        let mut vmids = Vec::new();
+        for (&vmid, guest) in &node.guests {
+            if guest.is_on_ceph && self.needs_check(node, vmid) {
+                vmids.push(vmid);
+            }
+        }
+        vmids
+    }
+
+    /// Whether the guest waits or, during the boot, was tried and is not up. The first round of the
+    /// boot checks the other guests too, to learn whether Ceph is late.
+    fn needs_check(&self, node: &NodeReading, vmid: u32) -> bool {
+        if node.objection(vmid).is_some() {
+            return false;
+        }
+        if node.ledger.entries.contains_key(&vmid) {
+            return true;
+        }
+        if node.ledger.is_past_boot {
+            return false;
+        }
+        !self.has_checked || node.last_start(vmid).is_some()
     }
 
     /// Reports new events to the administrator, and then records that in the ledger.
@@ -133,46 +162,75 @@ impl Service {
         let now = world.now();
         let status = node.status(true);
         let ledger = &mut node.ledger;
-        let mut closed = Vec::new();
-        for (vmid, entry) in &mut ledger.entries {
-            if let EntryState::Closed { close_reason, is_reported: is_reported @ false } =
-                &mut entry.state
-            {
-                closed.push((*vmid, close_reason.clone()));
-                *is_reported = true;
-            }
-        }
-        if !closed.is_empty() {
-            world.report(FlowEvent::Closed(&closed));
-            self.has_reported = true;
-        }
-        if closed.iter().any(|(_, close_reason)| matches!(close_reason, CloseReason::Failed(_))) {
-            self.end = ServiceEnd::StartsFailed;
-        }
-        let is_held_up = |(vmid, disks): (&u32, &DiskState)| {
-            *disks != DiskState::Ready || status.silent.contains(vmid)
-        };
-        if status.waiting.iter().any(is_held_up) {
-            let (at, last) = &self.last_status;
-            let has_new_reason = last.waiting != status.waiting && now >= *at + LONG_WAIT;
-            let has_other_guests =
-                !last.waiting.keys().eq(status.waiting.keys()) || last.silent != status.silent;
-            if has_new_reason || has_other_guests {
-                world.report(FlowEvent::Waiting(&status));
-                self.last_status = (now, status.clone());
-            }
-            if now >= *ledger.waiting_since.get_or_insert(now) + LONG_WAIT && !ledger.is_mailed {
-                world.report(FlowEvent::WaitingLong(&status));
-                ledger.is_mailed = true;
-            }
+        self.report_closed(world, ledger);
+        if is_any_held_up(&status) {
+            self.log_waiting(world, &status, now);
+            mail_long_wait(world, ledger, &status, now);
         }
         if is_last {
             if self.has_reported || ledger.is_mailed {
                 world.report(FlowEvent::Finished(&status, ledger.is_mailed));
             }
-            (ledger.waiting_since, ledger.is_mailed) = (None, false);
-            (ledger.is_open, ledger.is_past_boot) = (false, true);
+            ledger.waiting_since = None;
+            ledger.is_mailed = false;
+            ledger.is_open = false;
+            ledger.is_past_boot = true;
         }
         world.write_ledger(ledger)
+    }
+
+    /// Reports the guests that no longer wait, each only once.
+    fn report_closed(&mut self, world: &impl World, ledger: &mut Ledger) {
+        let mut closed = Vec::new();
+        for (&vmid, entry) in &mut ledger.entries {
+            let EntryState::Closed { close_reason, is_reported } = &mut entry.state else {
+                continue;
+            };
+            if *is_reported {
+                continue;
+            }
+            *is_reported = true;
+            if let CloseReason::Failed(_) = close_reason {
+                self.end = ServiceEnd::StartsFailed;
+            }
+            closed.push((vmid, close_reason.clone()));
+        }
+        if !closed.is_empty() {
+            world.report(FlowEvent::Closed(&closed));
+            self.has_reported = true;
+        }
+    }
+
+    /// Logs the waiting guests at once if they are other ones than before. A mere change of their
+    /// reasons is logged at most once in [`LONG_WAIT`].
+    fn log_waiting(&mut self, world: &impl World, status: &BootStatus, now: Duration) {
+        let (at, last) = &self.last_status;
+        let has_new_reason = last.waiting != status.waiting && now >= *at + LONG_WAIT;
+        let has_other_guests =
+            !last.waiting.keys().eq(status.waiting.keys()) || last.silent != status.silent;
+        if has_new_reason || has_other_guests {
+            world.report(FlowEvent::Waiting(status));
+            self.last_status = (now, status.clone());
+        }
+    }
+}
+
+/// Whether a guest waits for its disks or for a hung QEMU, and not just for its turn.
+fn is_any_held_up(status: &BootStatus) -> bool {
+    for (vmid, disks) in &status.waiting {
+        if *disks != DiskState::Ready || status.silent.contains(vmid) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Sends root one mail once guests have been held up for [`LONG_WAIT`].
+fn mail_long_wait(world: &impl World, ledger: &mut Ledger, status: &BootStatus, now: Duration) {
+    let since = ledger.waiting_since.unwrap_or(now);
+    ledger.waiting_since = Some(since);
+    if now >= since + LONG_WAIT && !ledger.is_mailed {
+        world.report(FlowEvent::WaitingLong(status));
+        ledger.is_mailed = true;
     }
 }
