@@ -10,6 +10,7 @@ use crate::report_mode::forecast;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rbd_preflight::facts::process::ProcessStat;
+use rbd_preflight::journal::last_start::read_start_note;
 use rbd_preflight::sys::procfs::read_process_stat;
 use rbd_preflight::sys::root::Root;
 use std::io::{BufRead, BufReader, Write};
@@ -41,6 +42,26 @@ impl<'a> Vm<'a> {
 
     fn hook(&self, phase: &str) -> Ran {
         self.node.run(["hook", &self.vmid.to_string(), phase])
+    }
+
+    /// Returns what the pre-start hook says in `mode: report`. A hook that runs out of time lets a
+    /// start through without having seen its watches, and replaces the note of the last start. So
+    /// each repetition gets the note that the first hook found.
+    fn forecast(&self) -> String {
+        let file = self.node.path(&format!("/run/rbd-preflight/last-start,{}", self.vmid));
+        let found = std::fs::read(&file).ok();
+        let mut said = String::new();
+        wait_until("a hook that sees the watches of each disk in time", HANG, || {
+            said = forecast(|| {
+                if let Some(note) = &found {
+                    std::fs::write(&file, note).unwrap();
+                }
+                self.node.command(["hook", &self.vmid.to_string(), "pre-start"])
+            });
+            let note = read_start_note(&Root::new(self.node.path("/")), self.vmid);
+            note.is_some_and(|note| note.images.len() == self.images.len())
+        });
+        said
     }
 
     /// Runs QEMU with further options; returns whether it has started.
@@ -248,7 +269,7 @@ fn mode_report_knows_the_watches_of_failed_starts() {
         let vmid = vm.vmid;
         let disks = format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\nscsi1: new:vm-{vmid}-disk-1\n");
         node.vm(vmid, &disks);
-        let hook = || forecast(|| node.command(["hook", &vmid.to_string(), "pre-start"]));
+        let hook = || vm.forecast();
         for failures in 1..=3 {
             let said = hook();
             assert!(said.contains("would have done nothing"), "{settings}{said}");
