@@ -6,7 +6,7 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::conf::{SectionType, lines};
-use crate::rbd::address::host_of;
+use crate::rbd::address::{host_of, is_on_interface};
 use crate::read::pve::members::Members;
 use crate::read::pve::node::{node_name, nodes};
 use crate::sys::limited_read::read_config;
@@ -78,8 +78,7 @@ impl NodeAddresses {
     /// Whether an interface of this node has the address, the loopback included; `None` if that is
     /// unknown. If Ceph sees this node at an address that none has, the node is behind NAT.
     pub fn is_on_interface(&self, address: &str) -> Option<bool> {
-        let host = host_of(address)?;
-        Some(host.is_loopback() || self.own.known()?.contains(&host))
+        is_on_interface(address, self.own.known())
     }
 
     /// Whether the address is known to be one of this node's own.
@@ -184,9 +183,9 @@ pub(crate) fn own_addresses(root: &Root) -> Result<BTreeSet<IpAddr>, Failure> {
     let path = root.path("/proc/net/fib_trie");
     let trie =
         std::fs::read_to_string(&path).map_err(|error| Failure::path("read", &path, &error))?;
-    let v6 = std::fs::read_to_string(root.path("/proc/net/if_inet6")).unwrap_or_default();
+    let v6 = root.read("/proc/net/if_inet6")?.unwrap_or_default();
     let mut own = local_v4(&trie);
-    own.extend(v6.lines().filter_map(v6_of_line));
+    own.extend(String::from_utf8_lossy(&v6).lines().filter_map(v6_of_line));
     own.retain(|address| !address.is_loopback());
     Ok(own)
 }
@@ -279,6 +278,14 @@ mod tests {
         ] {
             assert_eq!(places.node_of(address).as_deref(), node, "{address}: {why}");
         }
+    }
+
+    #[test]
+    fn only_a_missing_list_of_ipv6_addresses_means_that_there_are_none() {
+        let (_directory, root) = tree(&[("/proc/net/fib_trie", TRIE)]);
+        assert_eq!(NodeAddresses::read(&root).is_on_interface("[fd00::1]:0/7"), Some(false));
+        std::fs::create_dir(root.path("/proc/net/if_inet6")).unwrap();
+        assert_eq!(NodeAddresses::read(&root).is_on_interface("[fd00::1]:0/7"), None);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Addresses of Ceph's clients: host, port and nonce, `10.0.0.1:0/492268007` or `[fd00::1]:0/4`.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 /// Strips the messenger type: `v1:10.0.0.1:0/4` and `v2:10.0.0.1:0/4` are the same client. librbd's
@@ -37,6 +38,12 @@ pub fn host_of(address: &str) -> Option<IpAddr> {
     let bare = addr.strip_prefix('[').and_then(|addr| addr.strip_suffix(']')).unwrap_or(addr);
     let with_port = || Some(addr.parse::<SocketAddr>().ok()?.ip());
     bare.parse().ok().or_else(with_port).map(|host: IpAddr| host.to_canonical())
+}
+
+/// Whether one of a host's `interfaces` or its loopback has the address; `None` if that is unknown.
+pub fn is_on_interface(address: &str, interfaces: Option<&BTreeSet<IpAddr>>) -> Option<bool> {
+    let host = host_of(address)?;
+    Some(host.is_loopback() || interfaces?.contains(&host))
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::plan::rescue::{
     Instead, NewClient, RescueRefusal, RescueStep, Scene, lock_can_be_broken, replaced,
     stays_fenced, target_of, usable,
 };
-use crate::rbd::address::{host_of, same_client};
+use crate::rbd::address::{is_on_interface, same_client};
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::lock::Locker;
 
@@ -124,15 +124,12 @@ pub(super) fn is_qemus_client(
 /// Whether a client is known to be on another host. Each client of this node has the address of one
 /// of its interfaces or, behind NAT, the address at which Ceph sees this tool.
 fn is_on_other_host(scene: &Scene<'_>, disk: &DiskFacts, address: &str) -> bool {
-    let (Some(host), Some(interfaces), Some(cluster)) =
-        (host_of(address), &scene.machine.interfaces, scene.survey.cluster_facts(disk))
-    else {
-        return false;
-    };
+    let Some(cluster) = scene.survey.cluster_facts(disk) else { return false };
     if cluster.own_addresses.is_empty() {
         return false;
     }
-    !host.is_loopback() && !interfaces.contains(&host) && !cluster.is_of_this_node(address)
+    is_on_interface(address, scene.machine.interfaces.as_ref()) == Some(false)
+        && !cluster.is_of_this_node(address)
 }
 
 /// Whether the image's record could not be read, or could not be compared with QEMU's process.
