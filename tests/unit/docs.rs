@@ -110,7 +110,7 @@ fn the_findings_are_the_codes() {
                 text,
                 "| `{code}`{others} | {} | {} | {safe} |",
                 cell(code.summary()),
-                cell(code.remedy())
+                remedy_cell(code)
             );
         }
     }
@@ -129,6 +129,18 @@ fn the_findings_are_the_codes() {
          a line that begins with `#` is a comment.\n",
     );
     assert_generated("docs/findings.md", &text);
+}
+
+/// The general advice for a rejected keyring does not help with one type of key.
+fn remedy_cell(code: Code) -> String {
+    let remedy = cell(code.remedy());
+    if code != Code::KeyringRefusedByPve {
+        return remedy;
+    }
+    format!(
+        "{remedy}. A key of type aes256k may first need \
+         [an upgrade](when-a-guest-does-not-start.md#proxmox-ve-refuses-the-start)"
+    )
 }
 
 /// Most advice is safe at any time, so the tables only show the exceptions.
