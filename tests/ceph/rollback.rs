@@ -162,7 +162,8 @@ fn the_printed_commands_cure_it_too() {
     vm.assert_cured();
 }
 
-/// The steps of docs/upgrade.md, for a disk from which an earlier release has removed all flags.
+/// The steps of docs/development/earlier-builds.md, for a disk from which an earlier release has
+/// removed all flags.
 #[test]
 fn the_manual_cures_a_disk_without_flags() {
     let vm = Vm::rolled_back();
@@ -171,7 +172,7 @@ fn the_manual_cures_a_disk_without_flags() {
     }
     assert!(!vm.reads_its_data());
     let follow = |command: &str| {
-        let mut quoted = include_str!("../../docs/upgrade.md").split('`');
+        let mut quoted = include_str!("../../docs/development/earlier-builds.md").split('`');
         let line = quoted.find(|code| code.starts_with(command)).unwrap();
         vm.node.lab.rbd(&Vec::from_iter(line.replace("POOL/IMAGE", &vm.spec).split(' ').skip(1)));
     };
