@@ -149,6 +149,17 @@ impl Cluster {
     }
 }
 
+impl Drop for Cluster {
+    /// If one of the test's own commands fails with error 108, this shows which fence has hit it.
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let listed = self.lab().limited("ceph", &["osd", "blocklist", "ls"]).output();
+            let blocklist = listed.map(|listed| listed.stdout).unwrap_or_default();
+            println!("the blocklist:\n{}", String::from_utf8_lossy(&blocklist));
+        }
+    }
+}
+
 /// Disturbs the watchers for `time`, and returns each one's name and resource usage samples.
 fn disturb_for(time: Duration, clones: usize) -> Vec<(&'static str, Vec<Size>)> {
     let mut cluster = Cluster::start(clones);

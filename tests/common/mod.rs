@@ -178,7 +178,7 @@ impl Lab {
 
     /// Like `command`, but the program is killed after five minutes. Ceph's programs wait forever
     /// on a full or paused pool, which would hang the test.
-    fn limited(&self, program: &str, arguments: &[&str]) -> Command {
+    pub fn limited(&self, program: &str, arguments: &[&str]) -> Command {
         let unlimited = self.command(program);
         let mut command = Command::new("timeout");
         command.args(["--foreground", "--verbose", "--signal=KILL", "300", program]);
