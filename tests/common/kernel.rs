@@ -362,6 +362,12 @@ with rados.Rados(conffile='') as cluster:
             .collect()
     }
 
+    /// Returns the addresses that were put on the blocklist during this test. Compare these, and
+    /// not the whole list, because an earlier test's entry can expire at any moment.
+    pub fn newly_blocklisted(&self) -> BTreeSet<String> {
+        &self.blocklisted() - &self.blocklist
+    }
+
     /// Records that the test itself killed this client, so it may end up on the blocklist.
     pub fn is_dead(&self, address: &str) {
         self.dead.borrow_mut().insert(address.to_owned());
@@ -377,8 +383,7 @@ with rados.Rados(conffile='') as cluster:
     /// those that the test killed.
     pub fn assert_nobody_harmed(&self) {
         assert!(self.writer("alive", &self.witness()), "a live writer was harmed");
-        let known = &self.blocklist | &*self.dead.borrow();
-        let new: Vec<String> = self.blocklisted().difference(&known).cloned().collect();
+        let new = &self.newly_blocklisted() - &*self.dead.borrow();
         assert!(new.is_empty(), "{new:?} was put on the blocklist");
     }
 

@@ -140,7 +140,7 @@ fn the_incidents_vm_starts_with_a_plain_qm_start() {
         let (_, other) = neighbour(kernel, "");
         let vm = Vm::new(kernel, "");
         vm.runs();
-        let (dead, blocklist) = (vm.node.blocklist_client_of(&other), kernel.blocklisted());
+        let dead = vm.node.blocklist_client_of(&other);
         let stopped = vm.stop().stderr;
         assert_sounds_cured(&stopped);
         let said = stopped + &vm.start().stderr;
@@ -150,7 +150,7 @@ fn the_incidents_vm_starts_with_a_plain_qm_start() {
             assert!(said.contains(line), "`{line}` is not in {said:#?}");
         }
         assert_eq!(vm.node.client_of(&other), dead, "the neighbour is left alone");
-        assert_eq!(kernel.blocklisted().len(), blocklist.len());
+        assert_eq!(Vec::from_iter(kernel.newly_blocklisted()), [dead]);
     });
 }
 
@@ -270,7 +270,7 @@ fn mode_report_names_the_incident_and_its_advice_works() {
                 let metadata = kernel.rbd(&["image-meta", "list", &disk.spec()]);
                 (metadata, kernel.features(disk), kernel.lock_owner(disk))
             };
-            (Vec::from_iter(vm.disks.iter().map(of)), kernel.blocklisted())
+            (Vec::from_iter(vm.disks.iter().map(of)), kernel.newly_blocklisted())
         };
         let before = on_ceph();
         let said = vm.qm("stop").stderr;
