@@ -1,6 +1,8 @@
 //! How `start` handles a failed guest start, with fake Proxmox VE programs (`tests/fakes`) and a
 //! real Ceph.
 
+mod endings;
+
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{HANG, executable, wait_until};
 use serde_json::{Value, json};

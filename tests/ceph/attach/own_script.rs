@@ -326,6 +326,7 @@ fn a_script_that_cannot_run_twice_hides_no_error_and_is_not_run_again_for_a_disk
         println!("{said}");
         let (_, answer) = said.split_once(" was not started: ").unwrap();
         assert!(answer.starts_with(error) && answer.contains(end), "{said}");
+        assert_eq!(answer.contains("; and when its own hookscript ran again: "), calls == 2);
         assert_eq!(host.take_calls(), calls);
         assert!(host.node.path(&record).exists(), "a deferred start relies on it");
         std::fs::remove_dir(host.node.path("/set-up")).unwrap();

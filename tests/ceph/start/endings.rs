@@ -1,0 +1,143 @@
+//! The last lines and the exit code of `start`, for each way in which it can end.
+
+use super::{JOURNALED, fails, in_shell, stop};
+use crate::common::executable;
+use crate::common::node::{DEFAULT, Node, Ran};
+use serde_json::Value;
+
+const SETTINGS: &str = "/etc/pve/rbd-preflight.yaml";
+const TOO_LARGE: &str = "MAX 2 vcpus allowed per VM on this node";
+const MAP_FAILS: &str = "can't map rbd volume: rbd: sysfs write failed";
+const JOURNALING: &str = "scsi0: the image has the journaling feature, which no kernel supports";
+
+fn healthy() -> (Node, u32) {
+    let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    (node, vmid)
+}
+
+fn give_to_ha(node: &Node, vmid: u32, state: &str) {
+    node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate {state}\n"));
+}
+
+fn start(node: &Node, vmid: u32, options: &str) -> Ran {
+    let path = "PATH=$RBD_PREFLIGHT_ROOT/tools:$PATH";
+    let ran = in_shell(node, &format!("{path} rbd-preflight start {vmid} {options}"));
+    println!("{}{}", ran.stdout, ran.stderr);
+    ran
+}
+
+/// Returns the lines from the reason on, why the guest was not started.
+fn summary(output: &str) -> Vec<&str> {
+    output.split_once(" was not started: ").expect(output).1.lines().collect()
+}
+
+fn allow_and_run(command: &str, vmid: u32) -> String {
+    format!(
+        "To allow repairs on all disks of this guest, add the line `guests: {{{vmid}: {{mode: \
+            repair}}}}` to the end of {SETTINGS}. Then run `rbd-preflight {command} {vmid}`"
+    )
+}
+
+#[test]
+fn the_time_is_up() {
+    let (node, vmid) = healthy();
+    fails(&node, vmid, 99, "", "got timeout");
+    let ran = start(&node, vmid, "--yes --tries 20 --deadline 6");
+    let [why] = summary(&ran.stdout)[..] else { panic!("{ran:?}") };
+    assert!(ran.code == 124 && why.contains(" (the time was up after "), "{ran:?}");
+    assert!(why.ends_with(&format!("Fix that, and run `rbd-preflight start {vmid}` again")));
+}
+
+#[test]
+fn the_same_failure_comes_twice() {
+    let (node, vmid) = healthy();
+    fails(&node, vmid, 99, "", TOO_LARGE);
+    let ran = start(&node, vmid, "--yes");
+    let why = format!(
+        "{TOO_LARGE} (gave up after 2 tries). Fix that, and run `rbd-preflight start {vmid}` again"
+    );
+    assert_eq!(summary(&ran.stdout), [why]);
+    assert!(ran.code == 3 && ran.stdout.contains("failed twice with the same message"), "{ran:?}");
+}
+
+#[test]
+fn somebody_stops_the_guest_between_two_tries() {
+    let (node, vmid) = healthy();
+    fails(&node, vmid, 1, "", TOO_LARGE);
+    let qm = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes/qm");
+    let script = format!("#!/bin/sh\n{qm} \"$@\"\n{qm} stop {vmid}\nexit 255\n");
+    executable(&node.path("/tools/qm"), &script);
+    let ran = start(&node, vmid, "--yes");
+    let why = format!(
+        "VM {vmid} \"web\" on pve1 was stopped or replaced since (task `qmstop`), and will not be \
+            started"
+    );
+    assert_eq!((ran.code, summary(&ran.stdout)), (3, vec![why.as_str()]));
+}
+
+#[test]
+fn a_check_finds_a_reason_against_the_start() {
+    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.write(SETTINGS, "watcher_grace: 0\n");
+    let _writer = node.lab.writer(&spec);
+    let ran = start(&node, vmid, "--yes");
+    assert!(ran.code == 4 && !ran.stdout.contains("try 2"), "{ran:?}");
+    assert!(summary(&ran.stdout)[0].starts_with("scsi0: another client has the image open"));
+}
+
+#[test]
+fn the_mode_forbids_a_repair() {
+    let (node, vmid, _) = Node::with_vm(JOURNALED);
+    fails(&node, vmid, 99, "", MAP_FAILS);
+    let allow = allow_and_run("start", vmid);
+    for mode in ["mode: report", "mode: check"] {
+        node.write(SETTINGS, mode);
+        let ran = start(&node, vmid, "--yes");
+        assert_eq!((ran.code, summary(&ran.stdout)), (3, vec![JOURNALING, &allow]));
+
+        let ran = start(&node, vmid, "--yes --json");
+        assert_eq!((ran.code, summary(&ran.stderr)), (3, vec![JOURNALING, &allow]));
+        let report: Value = serde_json::from_str(&ran.stdout).unwrap();
+        assert_eq!(report["tries"].as_array().unwrap().len(), 1, "{report}");
+    }
+    // It does not ask whether to make a start that cannot succeed.
+    let ran = start(&node, vmid, "");
+    assert!(ran.code == 3 && ran.stdout.is_empty(), "{ran:?}");
+    assert!(summary(&ran.stderr).contains(&allow.as_str()), "{ran:?}");
+}
+
+#[test]
+fn ha_gives_up_because_the_mode_forbids_a_repair() {
+    let (node, vmid, _) = Node::with_vm(JOURNALED);
+    node.write(SETTINGS, "mode: report");
+    give_to_ha(&node, vmid, "stopped");
+    fails(&node, vmid, 99, "", MAP_FAILS);
+    let ran = start(&node, vmid, "--yes");
+    let [why, allow, way_out] = summary(&ran.stdout)[..] else { panic!("{ran:?}") };
+    assert_eq!((ran.code, why, allow), (3, MAP_FAILS, allow_and_run("repair", vmid).as_str()));
+    assert!(way_out.starts_with("HA now has it in the state `error`"), "{ran:?}");
+}
+
+#[test]
+fn a_guest_is_given_back_to_ha() {
+    let (node, vmid) = healthy();
+    give_to_ha(&node, vmid, "stopped");
+    fails(&node, vmid, 2, "", TOO_LARGE);
+    assert_eq!(start(&node, vmid, "--yes --tries 1").code, 3);
+    for code in [3, 0] {
+        let ran = start(&node, vmid, "--from-error");
+        assert_eq!((ran.code, ran.stdout.as_str()), (code, ""), "{ran:?}");
+    }
+    stop(&node, vmid);
+}
+
+#[test]
+fn a_template_or_a_locked_guest_gets_no_try() {
+    for (line, why) in [("template: 1\n", "is a template"), ("lock: clone\n", "is locked (clone)")]
+    {
+        let (node, vmid) = healthy();
+        node.append(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), line);
+        let ran = start(&node, vmid, "--yes");
+        assert!(ran.code == 4 && ran.stdout.is_empty() && ran.stderr.contains(why), "{ran:?}");
+    }
+}
