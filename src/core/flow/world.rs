@@ -11,7 +11,7 @@ use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, HookNote, Led
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::start_output::StartOutput;
-use crate::plan::tries::{OwnScriptRun, RetryStage};
+use crate::plan::tries::{OwnScriptRun, RetryStage, StartFailureCause};
 use crate::rbd::action::{Action, ActionReport, ActionResult};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
@@ -101,27 +101,32 @@ pub trait StartWorld {
     /// Describes what a user has done to cancel the start since the first attempt began. Until
     /// Proxmox VE is asked for the start, stopping the guest has no other effect.
     fn stop_by_a_person(&self) -> Option<String>;
-    /// Asks Proxmox VE or HA for the start, and waits for it until `end`. `None` if the guest runs.
-    /// `survey` is the last one before it.
-    fn start_guest(
-        &self,
-        survey: &Survey,
-        end: Duration,
-        script: OwnScriptRun,
-    ) -> Result<Option<StartOutput>>;
+    /// Asks Proxmox VE or HA for the start, and waits for it. Returns `None` if the guest runs.
+    fn start_guest(&self, request: StartRequest<'_>) -> Result<Option<StartOutput>>;
     /// Whether HA makes the start. It takes a refusal by the hook for a failure of the node.
     fn is_by_ha(&self) -> bool {
         false
     }
-    /// Whether a start has failed for lack of a repair that the guest's mode forbids. This reads
-    /// the disks again, including those with `mode: report`, and reports what it finds.
-    fn needs_withheld_repair(&self, _failure: &StartOutput) -> bool {
-        false
+    /// Finds out whether a start has failed for lack of a repair that the guest's mode forbids.
+    /// This reads the disks again, including those with `mode: report`, and reports what it finds.
+    fn find_cause_in_unrepaired_disks(&self, _failure: &StartOutput) -> StartFailureCause {
+        StartFailureCause::Unknown
     }
     /// Leaves the devices that this process mapped to Proxmox VE, once the guest is running.
     fn hand_over_maps(&self);
     fn unmap_own_maps(&self);
     fn report(&self, event: StartEvent<'_>);
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct StartRequest<'a> {
+    /// The last survey before the start.
+    pub survey: &'a Survey,
+    /// When to stop waiting for the start.
+    pub deadline: Duration,
+    pub script: OwnScriptRun,
+    /// Whether no earlier try has got past its check.
+    pub is_first: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -196,7 +201,6 @@ pub enum StartEvent<'a> {
     NotStarted(&'a StartOutput),
     /// Another try would not help.
     SameFailure,
-    Started,
 }
 
 /// How the guests that should run are doing.

@@ -4,6 +4,7 @@
 //! disabled and re-enabled, if the start failed because an image could not be opened or mapped, and
 //! the settings allow that.
 
+use crate::base::exit::Exit;
 use crate::base::reading::Reading;
 use crate::facts::pve::config_lock;
 use crate::facts::pve::guest::{Disk, Guest};
@@ -63,6 +64,27 @@ pub fn pause_before(number: u32) -> Duration {
         2..=5 => 1 << (number - 1),
         _ => 30,
     })
+}
+
+/// What is known about the cause of a failed start, apart from the start's own output.
+#[derive(Debug, Clone)]
+pub enum StartFailureCause {
+    /// The check had left a reason to the hook, which has refused the start with this exit code.
+    RefusedByHook(Exit),
+    RepairWithheld(WithheldRepair),
+    /// A check after the start has found this reason, which no other mode would repair.
+    Found(String),
+    /// The start has failed at a disk that looks healthy, and the mode forbids trying a repair.
+    DisksLookHealthy,
+    Unknown,
+}
+
+/// A repair that the start needs, and that the guest's mode forbids.
+#[derive(Debug, Clone)]
+pub struct WithheldRepair {
+    /// Why the guest cannot start, in one line.
+    pub reason: String,
+    pub allow: Advice,
 }
 
 /// Whether `start` has anything to try.

@@ -23,12 +23,11 @@ use rbd_preflight::flow::deadlines::{Deadlines, Patience};
 use rbd_preflight::flow::repair::RepairRun;
 use rbd_preflight::flow::start::{TryOptions, start_with_tries};
 use rbd_preflight::flow::world::{
-    ChangeBatch, Clock, GuestWorld, RunEvent, StartEvent, StartWorld, SurveyLimits,
+    ChangeBatch, Clock, GuestWorld, RunEvent, StartEvent, StartRequest, StartWorld, SurveyLimits,
 };
 use rbd_preflight::plan::guest_clients::{add_reader, missing_clients, missing_readers};
 use rbd_preflight::plan::image_meta::outdated;
 use rbd_preflight::plan::start_output::StartOutput;
-use rbd_preflight::plan::tries::OwnScriptRun;
 use rbd_preflight::plan::tries::{Begin, begin};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult};
 use rbd_preflight::rbd::findings::Code;
@@ -188,7 +187,7 @@ pub fn start(caller: &Process, node: HostId, vmid: u32, tries: u32) {
             p.machine().note_deadline(p.pid, p.time() + limit);
             let options = TryOptions { tries, limit, hook_decides: false };
             let end = start_with_tries(&tool, &tool, &tool.policy, options);
-            let exit = end.map(|(_, exit)| exit).ok();
+            let exit = end.map(|(_, end)| end.exit()).ok();
             trace!(p, "ends: {exit:?}");
             if exit != Some(Exit::Ready) {
                 tool.check_nothing_mapped();
@@ -380,7 +379,7 @@ impl StartWorld for Tool<'_> {
         None
     }
 
-    fn start_guest(&self, _: &Survey, _: Duration, _: OwnScriptRun) -> Result<Option<StartOutput>> {
+    fn start_guest(&self, _: StartRequest<'_>) -> Result<Option<StartOutput>> {
         let failure = pve::start(self.p, self.node, self.vmid, Starter::Person).err();
         Ok(failure.map(|error| StartOutput { error: error.to_owned(), ..Default::default() }))
     }

@@ -1,0 +1,283 @@
+//! Asks Proxmox VE or HA for the start in each try, waits for it, and prints the progress.
+
+use crate::base::exit::Exit;
+use crate::base::reading::Reading;
+use crate::change::last_start::note_start;
+use crate::change::own_maps;
+use crate::change::session::GuestSession;
+use crate::change::start_guest::start_guest;
+use crate::commands::cli::Start;
+use crate::commands::print_meanwhile;
+use crate::commands::start::messages::{
+    describe_disks_to_reset, describe_withheld_repair, not_started, quote_failure, tell,
+};
+use crate::facts::boot::{TaskFacts, TaskKind, TaskStatus};
+use crate::facts::krbd::messages::each_once;
+use crate::facts::pve::our_snippet::ours;
+use crate::flow::deferred_starts::node_reading::has_failed_to_start;
+use crate::flow::world::{StartEvent, StartRequest, StartWorld};
+use crate::plan::assessment::{GuestReport, assess};
+use crate::plan::start_output::StartOutput;
+use crate::plan::tries::{OwnScriptRun, RetryStage, StartFailureCause};
+use crate::rbd::findings::Severity;
+use crate::read::deferred_starts::silent_vms;
+use crate::read::krbd::kmsg;
+use crate::read::pve::ha::{self, StartMethod};
+use crate::read::pve::node::{find_guest, running};
+use crate::read::pve::task_log::Tasks;
+use crate::report::text;
+use crate::settings::policy::Policy;
+use crate::sys::process::masked;
+use crate::sys::stdout::width;
+use crate::sys::time::since_boot;
+use anyhow::Result;
+use std::time::Duration;
+
+const POLL: Duration = Duration::from_millis(500);
+
+/// The [`StartWorld`] of a real node.
+pub struct RealStart<'a> {
+    pub session: &'a GuestSession,
+    pub options: &'a Start,
+    is_by_ha: bool,
+    /// The Proxmox VE tasks since the first attempt began.
+    tasks: Tasks,
+}
+
+impl<'a> RealStart<'a> {
+    pub fn new(session: &'a GuestSession, options: &'a Start, is_by_ha: bool) -> Self {
+        Self { session, options, is_by_ha, tasks: Tasks::from_now(&session.root) }
+    }
+
+    /// Whether the guest runs although no attempt has succeeded: its own hookscript, a person or
+    /// the service has started it meanwhile. Waits until `end` for a start that is under way. A
+    /// process alone proves nothing, since a backup or a start that has timed out has one too.
+    pub fn has_come_up(&self, end: Duration) -> bool {
+        let GuestSession { root, guest, .. } = self.session;
+        loop {
+            let mut starts = self.tasks.facts();
+            starts.retain(|task| task.kind == TaskKind::Start(guest.vmid));
+            let has = |status| starts.iter().any(|task| task.status == status);
+            if !has(TaskStatus::Running) || since_boot() >= end {
+                let runs = running(root, guest.kind, guest.vmid) == Reading::Known(true);
+                return has(TaskStatus::Done) && runs || node_elsewhere(self.session).is_some();
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+
+    /// Reads the disks as `check` does, if a mode may withhold a repair from one of them.
+    fn check_unrepaired_disks(&self) -> Option<(GuestReport, Policy)> {
+        let GuestSession { root, guest, policy, .. } = self.session;
+        if !guest.disks.iter().any(|disk| policy.disk(&disk.storage).is_only_checked()) {
+            return None;
+        }
+        let session = GuestSession::open(root, guest.vmid).ok()?;
+        let survey = session.survey_within(session.policy.settings.check_deadline).ok()?;
+        Some((assess(survey, &session.policy), session.policy))
+    }
+}
+
+impl StartWorld for RealStart<'_> {
+    fn stop_by_a_person(&self) -> Option<String> {
+        let guest = &self.session.guest;
+        let task = self.tasks.read().into_iter().find(|task| task.is_against_start(guest.vmid))?;
+        let title = text::title(guest);
+        let kind = task.kind;
+        Some(format!(
+            "{title} was stopped or replaced since (task `{kind}`), and will not be started"
+        ))
+    }
+
+    fn start_guest(&self, request: StartRequest<'_>) -> Result<Option<StartOutput>> {
+        if self.has_come_up(request.deadline) {
+            return Ok(None);
+        }
+        if request.script == OwnScriptRun::Again {
+            tell(
+                self.options,
+                "the guest's own hookscript was skipped last time, so it runs again",
+            );
+        }
+        let Some(failure) = request_start(self.session, request)? else { return Ok(None) };
+        // A start that was under way before ours has succeeded. After a try that has failed, the
+        // process may be a leftover of that try.
+        if request.is_first && failure.error.trim_end().ends_with(" already running") {
+            return Ok(None);
+        }
+        if self.has_come_up(request.deadline) {
+            return Ok(None);
+        }
+        Ok(Some(failure))
+    }
+
+    fn is_by_ha(&self) -> bool {
+        self.is_by_ha
+    }
+
+    fn find_cause_in_unrepaired_disks(&self, failure: &StartOutput) -> StartFailureCause {
+        let Some((report, policy)) = self.check_unrepaired_disks() else {
+            return StartFailureCause::Unknown;
+        };
+        if failure.by_a_disk(&report.survey).is_none() {
+            return StartFailureCause::Unknown;
+        }
+        let verdict = report.start_verdict();
+        if let Some(withheld) = describe_withheld_repair(&report, &policy) {
+            if !self.options.json {
+                let findings = verdict.reasons().chain(verdict.causes());
+                print_meanwhile(&text::findings(findings, width()));
+            }
+            return StartFailureCause::RepairWithheld(withheld);
+        }
+        if verdict.lasting().next().is_some() {
+            return StartFailureCause::Found(text::first_reason(&report));
+        }
+        if verdict.exit() == Exit::Ready {
+            return StartFailureCause::DisksLookHealthy;
+        }
+        StartFailureCause::Unknown
+    }
+
+    fn hand_over_maps(&self) {
+        own_maps::keep_mapped();
+    }
+
+    fn unmap_own_maps(&self) {
+        own_maps::unmap_all();
+    }
+
+    fn report(&self, event: StartEvent<'_>) {
+        let options = self.options;
+        match event {
+            StartEvent::Try(1, _) => {
+                let title = text::title(&self.session.guest);
+                tell(options, &format!("{title}: try 1 of {}", options.tries));
+            }
+            StartEvent::Try(number, stage) => {
+                let last = match (stage, describe_disks_to_reset(self.session)) {
+                    (RetryStage::FeatureReset, Some(disks)) => {
+                        format!(", the last: the features of {disks} are reset first")
+                    }
+                    _ if number == options.tries => {
+                        ", the last: image features stay as they are".to_owned()
+                    }
+                    _ => String::new(),
+                };
+                tell(options, &format!("try {number} of {}{last}", options.tries));
+            }
+            StartEvent::Checked(_) if options.json => {}
+            StartEvent::Checked(report) => {
+                let serious = report.findings.iter().filter(|it| it.severity > Severity::Note);
+                print_meanwhile(&text::findings(serious, width()));
+            }
+            StartEvent::Failed(why) => tell(options, why),
+            StartEvent::NotStarted(failure) => {
+                tell(options, &format!("{}, it said: {}", failure.ended, quote_failure(failure)));
+                for line in each_once(&failure.kernel) {
+                    tell(options, &format!("the kernel said: {line}"));
+                }
+            }
+            StartEvent::SameFailure => tell(
+                options,
+                "failed twice with the same message; it is not about opening or mapping an image, \
+                    so another try would not help",
+            ),
+        }
+    }
+}
+
+/// Returns how the guest can be started now: directly, through HA or not at all.
+pub fn start_method(session: &GuestSession) -> Result<StartMethod> {
+    let managed = ha::resources(&session.root)?.contains_key(&session.guest.vmid);
+    Ok(ha::start_method(managed, &ha::disarm(&session.root)))
+}
+
+/// Asks Proxmox VE to start the guest, through the HA manager if it is an HA resource. Returns
+/// `None` if it is running, or else the start's output and the kernel messages logged meanwhile.
+fn request_start(session: &GuestSession, request: StartRequest<'_>) -> Result<Option<StartOutput>> {
+    let StartRequest { survey, deadline, script, .. } = request;
+    let root = &session.root;
+    let guest = &session.guest;
+    let mut log = kmsg::mark(root).ok();
+    let left = || deadline.saturating_sub(since_boot());
+    let managed = match start_method(session)? {
+        StartMethod::Direct => false,
+        StartMethod::Manager => true,
+        StartMethod::Nobody(why) => return Err(not_started(session, Exit::Stopped, &why)),
+    };
+    if managed {
+        // The manager may start it on another node.
+        own_maps::unmap_all();
+    }
+    let tasks = managed.then(|| Tasks::from_now(root));
+    let outcome = start_guest(session, managed, left(), script)?;
+    if outcome.success() {
+        // The HA manager only queues the request, and may start the guest on another node.
+        let until = if managed { deadline } else { since_boot() + Duration::from_secs(5) };
+        if await_running(session, until, managed) {
+            return Ok(None);
+        }
+    } else if !managed && guest.hookscript.as_deref().and_then(ours).is_none() {
+        // No hook has recorded this start, so the next attempt would wait for its QEMU's watcher.
+        note_start(root, survey);
+    }
+    let kernel = log.as_mut().and_then(|log| log.since().ok()).into_iter().flatten();
+    let mut output = String::from_utf8_lossy(&outcome.stdout).into_owned();
+    let mut error = outcome.stderr_tail;
+    // `ha-manager` prints nothing about the start. The task log does, if it ran on this node.
+    let said = |tasks: Tasks| tasks.read().iter().rfind(|task| task.is_start(guest.vmid))?.said();
+    if let Some((said, ended)) = tasks.and_then(said) {
+        (output, error) = (said, ended.unwrap_or(error));
+    }
+    Ok(Some(StartOutput {
+        ended: format!("`{}`: {}", outcome.command, outcome.status),
+        output: masked(&output),
+        error: masked(&error),
+        kernel: kernel.map(|line| line.text).collect(),
+    }))
+}
+
+/// Waits for the guest to run. Returns false if the time is up first, or if HA gives it up.
+pub fn await_running(session: &GuestSession, until: Duration, managed: bool) -> bool {
+    let root = &session.root;
+    let kind = session.guest.kind;
+    let vmid = session.guest.vmid;
+    let tasks = Tasks::of_this_boot(root);
+    loop {
+        // HA's start has a process long before it is known to succeed.
+        let has_process = running(root, kind, vmid) == Reading::Known(true);
+        let runs = has_process && (!managed || is_start_over_and_well(session, &tasks));
+        if runs || node_elsewhere(session).is_some() {
+            return true;
+        }
+        if since_boot() >= until || managed && ha::is_in_error_state(root, kind, vmid) {
+            return false;
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+/// Whether the start that has launched the guest's process is over, and has left a running guest.
+fn is_start_over_and_well(session: &GuestSession, tasks: &Tasks) -> bool {
+    let GuestSession { root, guest, .. } = session;
+    let tasks = tasks.facts();
+    let is_under_way = |task: &TaskFacts| {
+        task.kind == TaskKind::Start(guest.vmid) && task.status == TaskStatus::Running
+    };
+    !tasks.iter().any(is_under_way)
+        && !is_silent_after_failure(session, &tasks)
+        && running(root, guest.kind, guest.vmid) == Reading::Known(true)
+}
+
+/// Whether the VM's last start has failed, and its QEMU does not answer.
+pub fn is_silent_after_failure(session: &GuestSession, tasks: &[TaskFacts]) -> bool {
+    let vmid = session.guest.vmid;
+    has_failed_to_start(tasks, vmid) && !silent_vms(&session.root, &[vmid]).is_empty()
+}
+
+/// Returns the other node on which HA has started the guest, if it has.
+pub fn node_elsewhere(GuestSession { root, guest, .. }: &GuestSession) -> Option<String> {
+    let node = ha::node_of_running(root, guest.kind, guest.vmid).filter(|it| *it != guest.node)?;
+    (find_guest(root, guest.vmid).ok()??.node == node).then_some(node)
+}
