@@ -1,20 +1,21 @@
-//! Whether this node's kernel can use a Ceph key of type aes256k (2): the kernel is asked, and
-//! where it cannot be, its version is a guess.
+//! Tests whether this node's kernel can use a Ceph key of type aes256k, by offering it a dummy key.
+//! If the test cannot run, the diagnosis guesses from the kernel's version.
 //!
-//! `rbd map` gives the key to the kernel (`add_key(2)`, type `ceph`), which looks at it in
-//! `ceph_key_preparse` (Linux `net/ceph/crypto.c`): type (le16), time of creation (2 × le32),
-//! length (le16), secret. What becomes of a type 2:
-//! - up to 6.19 `set_secret` knows no such type: 524 (ENOTSUPP);
-//! - with `CEPH_MAX_KEY_LEN` 16, which stable kernels have too (seen: 6.12.118), a secret of its
-//!   real length, 32, is refused before that: 22 (EINVAL), and the kernel's log says `libceph:
-//!   secret too big 32`;
-//! - since 7.0 any type is taken here, up to a length of 32, and looked at when it is used.
+//! `rbd map` passes the key to the kernel with `add_key(2)`, as a key of type `ceph`. The kernel
+//! parses it in `ceph_key_preparse` (`net/ceph/crypto.c`). The key consists of its type (le16), its
+//! creation time (2 × le32), the length of its secret (le16), and the secret. An aes256k key has
+//! type 2 and a secret of 32 bytes. Kernels treat it in three ways:
 //!
-//! Asked of 6.1, 6.12.117 and 7.2.13.
+//! - Up to Linux 6.19, `set_secret` does not know the type, and fails with 524 (ENOTSUPP).
+//! - Some of these kernels, such as 6.12.118, first compare the length with `CEPH_MAX_KEY_LEN`,
+//!   which is 16. They fail with 22 (EINVAL), and log `libceph: secret too big 32`.
+//! - Linux 7.0 and later accept any type with up to 32 bytes, and check it when the key is used.
 //!
-//! So a secret of 16 bytes is offered first, over which no kernel that refuses it writes a line: it
-//! could be taken for the word on a map that is being made at the same time. A kernel that does not
-//! refuse the type over that is offered one of 32.
+//! The test has been run on Linux 6.1, 6.12.117 and 7.2.13.
+//!
+//! That log line could be mistaken for the error of an `rbd map` that runs at the same time. So the
+//! test first offers a secret of 16 bytes, which old kernels reject without logging anything. It
+//! offers 32 bytes only if the kernel has not rejected the type.
 
 use crate::base::errno::ENOTSUPP;
 use crate::base::reading::{Errno, Failure, Reading};
