@@ -334,6 +334,54 @@ fn a_no_holds_however_it_is_written() {
 }
 
 #[test]
+fn a_slip_stops_repairs_with_every_mode_that_forbids_them() {
+    let mut wrong = Vec::new();
+    for slip in [
+        "guest: {516: MODE}",
+        "guests: {516:MODE}",
+        "guests: {516=MODE}",
+        "guests: {516 MODE}",
+        "guests: {vm516: MODE}",
+        "guests: {510-520: MODE}",
+        "guests: {516: {MODE}}",
+        "guests: {516: {policy: MODE}}",
+        "storage: {ceph: MODE}",
+        "storages: {ceph:MODE}",
+        "516: MODE",
+        "vms: [{516: MODE}]",
+        "MODE: [516]",
+        "on_error: MODE",
+        "readers: {516: MODE}",
+        "ignore: [MODE]",
+    ] {
+        for mode in ["off", "report", "Report", "check"] {
+            let text = format!("mode: repair\n{}\n", slip.replace("MODE", mode));
+            if may_change(&Settings::parse([(NODE_FILE, text.as_str())]), 516) {
+                wrong.push(text);
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_report_in_a_remark_or_in_a_longer_name_is_no_mode() {
+    for (text, is_allowed) in [
+        ("note: see the report", true),
+        ("comment: see the report", true),
+        ("reason: report", true),
+        ("guests: {516: {note: see the report}}", true),
+        ("guest: {516: {note: see the report}}", true),
+        ("report_to: root", true),
+        ("guest: {516: repair}", true),
+        ("note: no backup", false),
+        ("note: check first", false),
+    ] {
+        assert_eq!(may_change(&Settings::parse([(NODE_FILE, text)]), 516), is_allowed, "{text}");
+    }
+}
+
+#[test]
 fn the_line_is_named_with_what_is_wrong() {
     for (text, parts) in [
         ("deadline: 5\nmode: 'off", &[":2: ", "not valid YAML"][..]),

@@ -17,33 +17,48 @@ pub(super) fn is_remark(key: &Node) -> bool {
 
 /// Whether any key or value in it may mean "hands off".
 pub(super) fn says_hands_off(node: &Node) -> bool {
-    has_text(node, &|text| {
-        let text = text.trim().to_lowercase();
-        // `check` is a mode, but `check_deadline` is not.
-        let is_forbidding =
-            |word: &str| word == "check" || word.split('_').any(|part| FORBIDDING.contains(&part));
-        yes_or_no(&text) == Some(false)
-            || text.split(|c: char| !c.is_alphanumeric() && c != '_').any(is_forbidding)
-    })
+    has_text(node, &is_forbidding) || has_outside_remarks(node, names_mode_report)
 }
 
 /// Like `says_hands_off`, for an entry whose key resembles no setting. Outside of remarks,
 /// non-ASCII text counts too: no release has such a setting, so it may mean "off" in another
 /// language.
 pub(super) fn entry_says_hands_off(key: &Node, value: &Node) -> bool {
-    says_hands_off(key) || says_hands_off(value) || is_foreign_entry(key, value)
+    has_text(key, &is_forbidding)
+        || has_text(value, &is_forbidding)
+        || entry_has_outside_remarks(key, value, |text| names_mode_report(text) || !text.is_ascii())
 }
 
-fn is_foreign_entry(key: &Node, value: &Node) -> bool {
-    !is_remark(key) && (is_foreign(key) || is_foreign(value))
+fn is_forbidding(text: &str) -> bool {
+    let text = text.trim().to_lowercase();
+    // `check` is a mode, but `check_deadline` is not.
+    yes_or_no(&text) == Some(false)
+        || words_in(&text).any(|word| word == "check")
+        || words_in(&text).flat_map(|word| word.split('_')).any(|part| FORBIDDING.contains(&part))
 }
 
-fn is_foreign(node: &Node) -> bool {
+/// Whether it has the word `report`, which counts only outside of remarks: `note: see the report`.
+fn names_mode_report(text: &str) -> bool {
+    words_in(text).any(|word| word.eq_ignore_ascii_case("report"))
+}
+
+fn words_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_')
+}
+
+fn entry_has_outside_remarks(key: &Node, value: &Node, is_wanted: fn(&str) -> bool) -> bool {
+    !is_remark(key)
+        && (has_outside_remarks(key, is_wanted) || has_outside_remarks(value, is_wanted))
+}
+
+fn has_outside_remarks(node: &Node, is_wanted: fn(&str) -> bool) -> bool {
     match &node.value {
         Value::Nothing => false,
-        Value::Text(text) => !text.is_ascii(),
-        Value::List(items) => items.iter().any(is_foreign),
-        Value::Map(map) => map.iter().any(|(key, value)| is_foreign_entry(key, value)),
+        Value::Text(text) => is_wanted(text),
+        Value::List(items) => items.iter().any(|item| has_outside_remarks(item, is_wanted)),
+        Value::Map(map) => {
+            map.iter().any(|(key, value)| entry_has_outside_remarks(key, value, is_wanted))
+        }
     }
 }
 

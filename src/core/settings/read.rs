@@ -471,7 +471,8 @@ impl<'d> Reader<'d> {
                 // A newer release's code forbids nothing, but `ignore: 100` may mean a guest.
                 let is_code = name.starts_with(|c: char| c.is_ascii_lowercase())
                     && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-                let is_off = yes_or_no(&word) == Some(false) || word == "check";
+                let is_off = yes_or_no(&word) == Some(false)
+                    || mode(&word).is_some_and(|mode| mode != Mode::Repair);
                 self.report(key, what, !is_code || is_off);
             }
         }
