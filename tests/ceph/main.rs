@@ -29,6 +29,7 @@ mod forbidding;
 mod guest_settings;
 mod hook;
 mod hostile;
+mod idle_json;
 mod key_holders;
 mod keys;
 mod large_files;

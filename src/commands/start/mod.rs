@@ -22,7 +22,7 @@ use crate::commands::start::real_start::{RealStart, await_running};
 use crate::commands::start::refusals::{
     BeforeTries, StartPlan, decide_before_tries, refuse_with_findings, refuse_wrong_ignore,
 };
-use crate::commands::start::summary::print_summary;
+use crate::commands::start::summary::{print_json, print_summary};
 use crate::commands::{deferred_starts, guests};
 use crate::diagnose::diagnose;
 use crate::flow::start::{TriesEnd, TryOptions, start_with_tries};
@@ -56,7 +56,11 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let first = GuestReport { survey, findings, actions: Vec::new() };
     match decide_before_tries(&session, options, &first)? {
         BeforeTries::AlreadyRunning => {
-            outln!("{} is already running.", text::title(&session.guest));
+            if options.json {
+                print_json(&session, &[], true);
+            } else {
+                outln!("{} is already running.", text::title(&session.guest));
+            }
             Ok(Exit::Ready)
         }
         BeforeTries::Refuse(exit) => refuse_with_findings(&session, options, &first, exit),
@@ -71,6 +75,9 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
 fn start_from_error(session: &GuestSession, options: &Start) -> Result<Exit> {
     ha_hand_back::hand_back(&session.root, &session.guest)?;
     let is_up = await_running(session, since_boot() + limit(options), true);
+    if options.json {
+        print_json(session, &[], is_up);
+    }
     Ok(if is_up { Exit::Ready } else { Exit::Stopped })
 }
 

@@ -223,7 +223,7 @@ fn has_failed_at_healthy_disk(tries: &[Try]) -> bool {
 }
 
 /// Prints the report of `--json`. It has no field for a withheld repair, so that goes to stderr.
-fn print_json(session: &GuestSession, tries: &[Try], is_running: bool) {
+pub fn print_json(session: &GuestSession, tries: &[Try], is_running: bool) {
     let vmid = session.guest.vmid;
     let report = json!({
         "schema": json::SCHEMA,

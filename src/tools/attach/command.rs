@@ -16,7 +16,7 @@ use crate::tools::attach::local_copies::{copy_at_boot, copy_unattended, place_sn
 use crate::tools::attach::map_options::DueRestorations;
 use crate::tools::attach::plan::{self, AttachDecision, AttachFacts, with_pause};
 use crate::tools::attach::read::AttachContext;
-use crate::tools::attach::report::AttachOutcome;
+use crate::tools::attach::report::{AttachOutcome, AttachReport};
 use crate::tools::attach::running_guests::record_running_guests;
 use crate::tools::attach::warnings::cache_warning;
 use anyhow::Result;
@@ -103,6 +103,9 @@ fn read_journal(root: &Root, manner: &ChangeOptions) -> JournaledGuests {
 /// `attach --update`. It runs during package upgrades, so it is silent if there is nothing to do.
 fn update(root: &Root, options: &Attach) -> Result<Exit> {
     if !root.has_pmxcfs() {
+        if options.manner.json {
+            AttachReport::default().show(&options.manner);
+        }
         return Ok(Exit::Ready);
     }
     let updated = update_snippets(root, options);

@@ -10,12 +10,14 @@ use crate::commands::cli;
 use crate::facts::ceph::keyring::ADMIN;
 use crate::rbd::findings::Advice;
 use crate::read::ceph::qemu_keyring::{by_name, file, is_accepted, lacking, second_key};
+use crate::report::json::printed;
 use crate::sys::root::Root;
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::change::{may_put_away, plan_key};
 use crate::tools::keys::command::steps::PlannedKeySteps;
 use crate::tools::keys::command::{not_during_migration, read_storage};
 use crate::tools::keys::pve_key_migration::is_under_way;
+use crate::tools::keys::report::steps_json;
 use anyhow::Result;
 use std::path::Path;
 
@@ -38,7 +40,14 @@ pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     }
     let steps = if storage.is_own_admin(user) { of_admin(&storage)? } else { of_user(&storage)? };
     if steps.is_empty() {
-        outln!("nothing to repair: QEMU finds the key that {id} has");
+        if options.manner.json {
+            let state = if options.manner.dry_run { "planned" } else { "done" };
+            let mut report = steps_json(state, None, &[], KeyStep::describe);
+            report["storage"] = id.as_str().into();
+            outln!("{}", printed(&report));
+        } else {
+            outln!("nothing to repair: QEMU finds the key that {id} has");
+        }
         return Ok(Exit::Ready);
     }
     let plan = PlannedKeySteps {
