@@ -1,6 +1,7 @@
 //! The printed advice works and does no harm. Each command that a finding shows is pasted unchanged
 //! on a node that has the fault, and the finding must then be gone.
 
+mod living_clients;
 mod other_releases;
 
 use super::caps::new_user;

@@ -502,8 +502,9 @@ codes! { findings {
     InUseElsewhere "in-use-elsewhere" Unsafe/Warning {RisksData}
         "another client has the image open; starting now would put a second writer on the disk"
         MadeSure
-        "If that client has just crashed, Ceph usually drops it within 30 s. If it is alive, stop \
-            it where it runs, then start the guest";
+        "If that client has just crashed, Ceph usually drops it within 30 s. If it is copying or \
+            restoring the disk, let it finish. Otherwise stop it where it runs, then start the \
+            guest";
     InUseAllowed "in-use-allowed" Note/Warning {NeedsNothing}
         "something else has the image open, which does not stop this start; rbd-preflight \
             does not change the image in the meantime"
@@ -517,9 +518,9 @@ codes! { findings {
     LockExternal "lock-external" Blocker/Warning {RisksData}
         "the image has a lock that was set by hand or by a script"
         MadeSure
-        "Find out who set the lock and why. Once you are sure that it is no longer needed, remove \
-            it with \
-            `rbd lock rm`";
+        "Find out who set the lock and why. If that program is still running, let it finish: \
+            removing the lock puts it on the OSD blocklist, which cuts it off from all its images. \
+            Once you are sure that the lock is no longer needed, remove it with `rbd lock rm`";
     BlocklistExpireSet "blocklist-expire-set" Warning/Blocker {MayExplain RisksData}
         "rbd_blocklist_expire_seconds is set, so librbd cannot break a stale lock (Ceph tracker \
             54613)"
@@ -591,7 +592,8 @@ codes! { findings {
     MappingBusy "mapping-busy" Unsafe/Warning {RisksData}
         "the image is mapped on this node, and something other than the guest has the device open"
         Anytime
-        "unmount or stop whatever has it open, then unmap it";
+        "If a copy or a restore is using the device, let it finish. Then unmount or stop whatever \
+            still has the device open, and unmap it";
     MappingOtherImage "mapping-other-image" Unsafe/Warning {RisksData}
         "the device that Proxmox VE would use for the disk belongs to another image"
         Anytime

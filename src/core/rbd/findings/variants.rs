@@ -381,7 +381,8 @@ variants! {
                 disk again. An upgrade may have removed that line";
         HeldInKernel Anytime by Wait
             remedy "Check again in a few seconds: a file system that was just unmounted may \
-                still be writing. If the device stays in use, stop what uses it inside the \
+                still be writing. If a copy or a restore is using the device, let it finish. \
+                If the device stays in use, stop what uses it inside the \
                 kernel: `zpool status` lists imported pools, `targetcli ls` and `nvmetcli ls` list \
                 exports, `lsblk --fs` shows what is on the disk";
         HeldForAMoment Anytime by Wait
@@ -768,8 +769,10 @@ variants! {
     }
     LockExternal {
         LockSetByHand { remove } MadeSure
-            remedy "Find out who set the lock and why. Once you are sure that it is no longer \
-                needed, remove it: `{remove}`";
+            remedy "Find out who set the lock and why. If that program is still running, let it \
+                finish: removing the lock puts it on the OSD blocklist, which cuts it off from all \
+                its images. Once you are sure that the lock is no longer needed, remove it: \
+                `{remove}`";
     }
     LockStale {
         LockOwnerPerhapsAlive Anytime
