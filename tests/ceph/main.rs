@@ -43,6 +43,7 @@ mod map_options;
 mod mirror;
 mod misleading;
 mod moments;
+mod name_servers;
 mod names;
 mod options;
 mod other_nodes;

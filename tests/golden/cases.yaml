@@ -210,6 +210,20 @@ cases:
             named: { by: "/etc/pve/ceph.conf, line 4", text: 10.0.0.21 }
             knocks: [ { address: "10.0.0.21:3300", asked: v2, answer: { failed: { what: connect, errno: 101, message: Network is unreachable } } } ]
         ceph-krbd: *without-a-route
+  - name: cluster-not-asked-in-time-without-a-name-server
+    finds: cluster-not-asked
+    survey:
+      clusters: { "0": { known: null, unknown: { origin: late, what: connect to Ceph as client.admin, message: no answer reached this node in time } } }
+      storages:
+        ceph-vm: &without-a-name-server
+          way:
+            conf: { known: { path: /etc/pve/ceph.conf } }
+            named: { by: "/etc/pve/ceph.conf, line 4", text: "mon1, mon2, mon3" }
+            hosts:
+              - { name: mon1, protocol: any, found: { at: [10.0.0.11] } }
+              - { name: mon2, protocol: any, found: { not_now: no answer yet } }
+              - { name: mon3, protocol: any, found: { not_now: no answer yet } }
+        ceph-krbd: *without-a-name-server
   - name: cluster-unreachable-from-outside-its-network
     finds: cluster-unreachable
     survey:

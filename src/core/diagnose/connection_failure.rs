@@ -91,6 +91,11 @@ impl Attempt<'_> {
             return finding.severity(Severity::Unknown);
         }
         let finding = Finding::new(Code::ClusterNotAsked, self.unreachable().detail);
+        // Ceph contacts no monitor until it has resolved all their names.
+        let names = self.unanswered_names();
+        if !names.is_empty() {
+            return finding.told_as(Variant::NamesNotResolvedInTime { names: names.join(", ") });
+        }
         let probes = self.probes();
         let reaches_none = probes.iter().all(|it| matches!(it.answer, ProbeAnswer::Failed(_)));
         match what_to_check(probes.iter(), self.daemons()) {
@@ -99,6 +104,18 @@ impl Attempt<'_> {
             }
             _ => finding,
         }
+    }
+
+    /// Returns the monitors' names for which the resolver has given no answer.
+    fn unanswered_names(&self) -> Vec<&str> {
+        let Some(reachability) = self.reachability else { return Vec::new() };
+        let mut names = Vec::new();
+        for Host { name, found, .. } in &reachability.hosts {
+            if matches!(found, ResolvedHost::NotNow(_)) && !names.contains(&name.as_str()) {
+                names.push(name.as_str());
+            }
+        }
+        names
     }
 
     /// A failure on this node, which says nothing about the cluster.

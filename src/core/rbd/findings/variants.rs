@@ -644,6 +644,11 @@ variants! {
     ClusterNotAsked {
         NeedsRoot Anytime
             remedy "run rbd-preflight as root: only root can read that";
+        NamesNotResolvedInTime { names } Anytime
+            summary "the monitors' names did not resolve in time, so the guest's disks could not \
+                be checked"
+            remedy "This node's name servers are slow or do not answer. Configure the monitors by \
+                their addresses, or add {names} to /etc/hosts on every node";
         NoMonitorReachedInTime { advice } Anytime
             summary "the Ceph cluster does not answer this node, so the guest's disks could not be \
                 checked"
