@@ -40,7 +40,7 @@ pub fn keyring_facts(connection: &Connection, check: &KeyringPattern) -> Option<
             (Reading::Unknown(failure.clone()), Reading::Unknown(failure))
         }
     };
-    let accepts_aes256k = check.known().is_some_and(accepts_aes256k);
+    let accepts_aes256k = Some(check.known().is_some_and(accepts_aes256k));
     Some(KeyringFacts { content, accepted, accepts_aes256k })
 }
 

@@ -329,3 +329,26 @@ fn a_key_that_only_an_upgrade_makes_acceptable_gets_no_rewrite() {
     crate::advice::cure(&node, vmid, rbd_preflight::rbd::findings::Code::KeyringRefusedByPve);
     node.assert_healthy(vmid);
 }
+
+/// The key's type is only written into the survey, so this needs no Ceph 20.
+#[test]
+fn a_survey_that_does_not_say_which_keys_are_accepted_gets_both_remedies() {
+    let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.keyring_check(true);
+    let key = node.lab.ceph(&["auth", "get-key", "client.admin"]);
+    let keyring = format!("[client.admin]\n\tcaps mon = \"allow *\"\n\tkey = {key}\n");
+    node.write("/etc/pve/priv/ceph/ceph-librbd.keyring", &keyring);
+    let file = node.path("/survey.json").display().to_string();
+    node.run(["check", &vmid.to_string(), "--save-survey", &file]);
+
+    let mut survey: Value = serde_json::from_str(&std::fs::read_to_string(&file).unwrap()).unwrap();
+    let facts = &mut survey["storages"]["ceph-librbd"]["keyring"];
+    let saved = facts.as_object_mut().unwrap().remove("accepts_aes256k");
+    facts["content"]["known"]["key"] = "aes256k".into();
+    node.write("/survey.json", &survey.to_string());
+    let said = node.run(["check", "--survey", &file]).stdout;
+    for words in ["Rewrite the keyring", "get-key", "If libpve-storage-perl is older than 9.1.9"] {
+        assert!(said.contains(words), "{words}: {said}");
+    }
+    assert_eq!(saved, Some(false.into()), "a new survey has the field, even for a no");
+}

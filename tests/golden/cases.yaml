@@ -299,6 +299,9 @@ cases:
     survey: { storages: { ceph-krbd: { keyring: { content: { known: { key: aes } }, accepted: { known: false } } } } }
   - name: keyring-refused-by-pve-for-the-type-of-its-key
     finds: keyring-refused-by-pve
+    survey: { storages: { ceph-krbd: { keyring: { <<: *aes256k, accepted: { known: false }, accepts_aes256k: false } } }, node: { kernel: { takes_aes256k: { known: true } } } }
+  - name: keyring-refused-by-pve-perhaps-for-the-type-of-its-key
+    finds: keyring-refused-by-pve
     survey: { storages: { ceph-krbd: { keyring: { <<: *aes256k, accepted: { known: false } } } }, node: { kernel: { takes_aes256k: { known: true } } } }
   - name: key-type-unsupported
     survey: { storages: { ceph-krbd: { keyring: *aes256k } } }

@@ -447,6 +447,10 @@ pub const PROOFS: &[(&str, Proof)] = &[
         "UpgradeForKeyType",
         Test("ceph/keys", "a_key_that_only_an_upgrade_makes_acceptable_gets_no_rewrite"),
     ),
+    (
+        "RewriteAndPerhapsUpgrade",
+        Test("ceph/keys", "a_key_that_only_an_upgrade_makes_acceptable_gets_no_rewrite"),
+    ),
     ("CompareMonhost", Nowhere(ONLY_SHOWS)),
     ("MonitorWithoutRoute", Nowhere(ONLY_SHOWS)),
     ("MonitorOutOfReach", Nowhere(ONLY_SHOWS)),

@@ -49,9 +49,13 @@ fn refused(survey: &Survey, storage: &StorageFacts) -> Option<Finding> {
     if let Some(keyring) = facts.content.known() {
         detail += &format!("; client.{user} has {}", keyring.key);
     }
-    let finding = Finding::new(Code::KeyringRefusedByPve, detail);
+    let mut finding = Finding::new(Code::KeyringRefusedByPve, detail);
     if facts.is_key_type_rejected() {
         return Some(finding.advised(&Advice::UpgradeForKeyType));
+    }
+    if facts.may_reject_key_type() {
+        let rewrite = Code::KeyringRefusedByPve.remedy().to_owned();
+        finding = finding.told_as(Variant::RewriteAndPerhapsUpgrade { rewrite });
     }
     let commands = rewrite_command(&format!("check {}", survey.guest.vmid), section, user, true);
     Some(finding.commands(commands))

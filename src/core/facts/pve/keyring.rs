@@ -19,16 +19,21 @@ pub struct KeyringFacts {
     /// Proxmox VE's own check accepts it.
     pub accepted: Reading<bool>,
     /// That check is known to accept keys of type aes256k, as it does since libpve-storage-perl
-    /// 9.1.9.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub accepts_aes256k: bool,
+    /// 9.1.9. Older surveys may lack the field, which then means neither yes nor no.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accepts_aes256k: Option<bool>,
 }
 
 impl KeyringFacts {
     /// Whether Proxmox VE rejects the key for its type, so that no form of the keyring would pass.
     pub fn is_key_type_rejected(&self) -> bool {
+        self.accepts_aes256k == Some(false) && self.may_reject_key_type()
+    }
+
+    /// Whether Proxmox VE rejects the keyring, and the key's type is not ruled out as the cause.
+    pub fn may_reject_key_type(&self) -> bool {
         self.accepted == Reading::Known(false)
-            && !self.accepts_aes256k
+            && self.accepts_aes256k != Some(true)
             && self.content.known().is_some_and(|content| content.key.is_aes256k())
     }
 }

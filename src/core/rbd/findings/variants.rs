@@ -1005,6 +1005,12 @@ variants! {
             remedy "Check whether these OSDs are running and whether this node can reach their \
                 ports (6800 and up): a firewall, a route or a cable may be the cause";
     }
+    KeyringRefusedByPve {
+        RewriteAndPerhapsUpgrade { rewrite } Anytime
+            remedy "{rewrite}. If libpve-storage-perl is older than 9.1.9, it rejects every key of \
+                type aes256k. In that case, also upgrade it on every node, which needs Proxmox \
+                VE 9";
+    }
     KeyTypeUnsupported {
         KeyTypeProbablyUnsupported Anytime
             summary "this node's kernel probably cannot use the type of key that the storage's \
