@@ -510,6 +510,10 @@ pub const PROOFS: &[(&str, Proof)] = &[
         "SuspendFirst",
         Test("ceph/rescue", "a_guest_whose_variables_alone_are_fenced_is_paused_and_saved"),
     ),
+    (
+        "AllowAndAskRescue",
+        Test("ceph/rescue/modes", "a_fenced_guest_with_mode_off_is_told_which_line_to_change"),
+    ),
     ("RescueAgain", Nowhere(ONLY_SHOWS)),
     ("OnlyOnNode", Nowhere(ONLY_SHOWS)),
     ("RestartPmxcfs", Nowhere("pmxcfs is Proxmox VE's own")),

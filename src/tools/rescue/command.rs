@@ -11,11 +11,14 @@ use crate::facts::pve::guest::Disk;
 use crate::plan::rescue::{Instead, RescueRefusal, RescueStep, unlocked};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::{own_script, rechecked};
+use crate::read::settings::load_readable_settings;
+use crate::report::layout::listed;
 use crate::report::text;
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use crate::tools::rescue::change::{RescueOutcome, RescueScene, rescue};
 use anyhow::{Error, Result};
+use std::collections::BTreeSet;
 use std::io::Write as _;
 
 /// Shows the remaining rescue steps for a guest, asks for confirmation and runs them.
@@ -29,7 +32,10 @@ pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
         if let Some(refusal) = unlocked(&scene.survey) {
             return Err(refused(&session, &refusal));
         }
-        outln!("{title}: none of its disks has a dead Ceph client; nothing to do");
+        match describe_disks_off(&session) {
+            Some(unread) => outln!("{title}: nothing was done. {}", plain(&unread)),
+            None => outln!("{title}: none of its disks has a dead Ceph client; nothing to do"),
+        }
         return Ok(Exit::Ready);
     }
     if options.dry_run {
@@ -84,10 +90,34 @@ fn refused(session: &GuestSession, refusal: &RescueRefusal) -> anyhow::Error {
             let allow = session.policy.repair_setting.advice(session.guest.vmid).text();
             Advice::AllowAndRun { allow, command: "rescue".to_owned(), vmid }
         }
+        Instead::AllowReading => {
+            let unread = describe_disks_off(session).unwrap_or_default();
+            let allow = session.policy.repair_setting.advice(session.guest.vmid).text();
+            Advice::AllowAndAskRescue { unread, allow, vmid }
+        }
         Instead::LeaveBackup => Advice::LeaveBackupRunning,
     };
     let instead = advice.text();
     ExitCodeError::error(Exit::Refused, format!("{disk}{why}. {instead}"))
+}
+
+/// Names the disks that have `mode: off`, and the lines that set it. `None` if there are none.
+fn describe_disks_off(GuestSession { root, guest, policy, .. }: &GuestSession) -> Option<String> {
+    let (settings, _) = load_readable_settings(root);
+    let mut keys = Vec::new();
+    let mut places = BTreeSet::new();
+    for disk in &guest.disks {
+        if disk.is_open_while_running() && policy.skips_storage(&disk.storage) {
+            keys.push(&disk.key);
+            let origin = settings.origin_of_mode(guest.vmid, Some(&disk.storage));
+            places.insert(origin.map_or_else(|| "the settings".to_owned(), |it| it.to_string()));
+        }
+    }
+    if keys.is_empty() {
+        return None;
+    }
+    let (keys, places) = (listed(keys), listed(places));
+    Some(format!("`rescue` did not check {keys} because of `mode: off` in {places}"))
 }
 
 /// For `watch --resume`: resumes a guest that was paused by an I/O error, if `rescue` considers

@@ -312,5 +312,5 @@ fn a_disk_counts_for_as_long_as_qemu_has_it() {
     guest.node.storage("other", "pool rbd");
     guest.node.write(&file, &config.replace("scsi1: ceph-librbd", "scsi1: other"));
     guest.node.write("/etc/rbd-preflight/config.yaml", "storages:\n  other:\n    mode: off\n");
-    guest.assert_refused("scsi1: librbd's cache settings for its image were not read");
+    guest.assert_refused("did not check scsi1 because of `mode: off`");
 }

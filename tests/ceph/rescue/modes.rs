@@ -35,3 +35,40 @@ fn a_guest_is_resumed_after_a_timeout_although_repairs_are_forbidden() {
     }
     guest.assert_whole();
 }
+
+#[test]
+fn a_fenced_guest_with_mode_off_is_told_which_line_to_change() {
+    let guest = Guest::start(1, USUAL);
+    let vmid = guest.vmid;
+    let of_guest = format!("guests: {{{vmid}: {{mode: off}}}}\n");
+    let of_storage = "storages: {ceph-librbd: {mode: off}}\n";
+    let named = format!("`mode: off` in {SETTINGS}:1");
+    guest.fence_until_paused();
+
+    guest.node.write(SETTINGS, &of_guest);
+    let said = guest.assert_refused(&named);
+    println!("{said}");
+    assert!(said.contains(&format!("mode of guest {vmid} to `repair`")), "{said}");
+    assert!(!said.contains("cache"), "{said}");
+
+    guest.node.write(SETTINGS, of_storage);
+    let said = guest.assert_refused(&named);
+    println!("{said}");
+    assert!(said.contains("says whether the guest can be saved"), "{said}");
+    let quoted = |start| said.split('`').find(|part| part.starts_with(start)).unwrap();
+    guest.node.append(SETTINGS, quoted("guests:"));
+    let ran = paste(&guest.node, quoted("rbd-preflight "));
+    assert!(ran.code == 0 && ran.stdout.contains("resume the guest"), "{ran:?}");
+    guest.assert_rescued();
+    guest.assert_whole();
+}
+
+#[test]
+fn a_disk_with_mode_off_is_not_said_to_have_a_living_client() {
+    let guest = Guest::start(1, USUAL);
+    guest.node.write(SETTINGS, "mode: off\n");
+    let ran = guest.rescue();
+    println!("{}", ran.stdout);
+    assert!(ran.code == 0 && !ran.stdout.contains("none of its disks"), "{ran:?}");
+    assert!(ran.stdout.contains(&format!("`mode: off` in {SETTINGS}:1")), "{ran:?}");
+}

@@ -116,6 +116,8 @@ pub enum Instead {
     Again,
     /// Only the guest's mode is in the way.
     AllowRepairs,
+    /// The disk has `mode: off`, so it is not known whether anything else is in the way.
+    AllowReading,
     /// The obstacle is a backup, whose end will power the guest off. Stopping it does that at once.
     LeaveBackup,
 }
@@ -340,7 +342,28 @@ fn no_cache(
     dead: &[DeadDisk<'_>],
     fenced: &[Fenced<'_>],
 ) -> Result<(), RescueRefusal> {
-    judge_caches(scene, dead, fenced).map_err(cache_refusal)
+    let Err((key, doubt)) = judge_caches(scene, dead, fenced) else { return Ok(()) };
+    if !doubt.is_certain() {
+        refuse_mode_off(scene, &key)?;
+    }
+    Err(cache_refusal((key, doubt)))
+}
+
+/// Refuses a disk that the survey lacks because it has `mode: off`.
+fn refuse_mode_off(
+    Scene { survey, policy, .. }: &Scene<'_>,
+    key: &str,
+) -> Result<(), RescueRefusal> {
+    for disk in &survey.guest.disks {
+        if disk.key == key && policy.skips_storage(&disk.storage) {
+            return Err(RescueRefusal {
+                disk: Some(disk.key.clone()),
+                why: "it is not known whether the guest can be resumed safely".to_owned(),
+                instead: Instead::AllowReading,
+            });
+        }
+    }
+    Ok(())
 }
 
 fn judge_caches(
@@ -524,6 +547,9 @@ fn allowed(scene: &Scene<'_>, dead: &DeadDisk) -> Result<(), RescueRefusal> {
 /// # Errors
 /// A disk's client is gone, or others may have written, or that is not known.
 fn may_repeat(scene: &Scene<'_>, judged: &[&String]) -> Result<(), RescueRefusal> {
+    for drive in scene.machine.drives.iter().filter(|drive| drive.has_failed) {
+        refuse_mode_off(scene, &drive.key)?;
+    }
     let written = scene
         .survey
         .disks

@@ -390,6 +390,9 @@ advice! {
     LeaveBackupRunning Anytime
         "Do not stop the backup: when it ends, Proxmox VE powers off a guest that is still paused \
             by an I/O error. If that happens, start the guest again.";
+    AllowAndAskRescue { unread, allow, vmid } Anytime
+        "{unread}. {allow}. Then `rbd-preflight rescue {vmid} --dry-run` says whether the guest \
+            can be saved";
     RescueAgain Anytime
         "Run this command again once that is fixed";
     // Shown instead of a report if the guest's config is gone.
