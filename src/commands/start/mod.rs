@@ -5,6 +5,19 @@
 //! 2. [`crate::flow::start`] makes the tries, and asks Proxmox VE through `real_start.rs`. How they
 //!    end ([`TriesEnd`]) gives the exit code.
 //! 3. `summary.rs` names the outcome, and prints the last lines.
+//!
+//! A refusal before the tries goes to stderr, and the summary goes to stdout.
+//!
+//! | what ends the tries | [`TriesEnd`] | exit code |
+//! |---|---|---|
+//! | the guest runs | `Running` | 0 |
+//! | a check finds a reason that no allowed repair removes | `Blocked` | 3, or 4 if unsafe |
+//! | HA gives up, and the next try's check finds its state `error` | `Blocked` | 3 |
+//! | a start fails for lack of a repair that `mode: report` forbids | `GaveUp` | 3 |
+//! | a start fails twice in the same way, and not at a disk | `GaveUp` | 3 |
+//! | the time runs out while a check waits for a reason to pass | `Blocked` | 3, or 4 if unsafe |
+//! | the time is up before the next try | `TimeUp` | 124 |
+//! | the last try fails, even if it has run out of time | `GaveUp` | 3 |
 
 mod messages;
 mod real_start;

@@ -65,6 +65,7 @@ pub fn decide_before_tries(
     let plan = plan_start(session, first);
     if plan.script_caveat.is_none() {
         let verdict = first.start_verdict();
+        // For example, HA has given up on the guest earlier.
         if verdict.refused_by_pve().next().is_some() {
             return Ok(BeforeTries::Refuse(Exit::Stopped));
         }
