@@ -67,12 +67,12 @@ pub fn not_started(session: &GuestSession, exit: Exit, why: &str) -> anyhow::Err
     ExitCodeError::error(exit, not_started_line(session, why))
 }
 
-/// Quotes why a start has failed, as `check` does from the task's log.
-pub fn quote_failure(failure: &StartOutput) -> String {
+/// Quotes why a start has failed, as `check` does from the task's log. `None` if it said nothing.
+pub fn quote_failure(failure: &StartOutput) -> Option<String> {
     let error = Some(failure.error.trim().to_owned()).filter(|error| !error.is_empty());
     let log = TaskLog { said: failure.output.clone(), error };
     let last_line = || log.said.lines().rfind(|line| !line.trim().is_empty()).map(quotable);
-    log.quote_error().or_else(last_line).unwrap_or_else(|| "nothing".to_owned())
+    log.quote_error().or_else(last_line)
 }
 
 /// Describes the repair that the start needs, if only the guest's mode forbids it.

@@ -173,7 +173,8 @@ impl StartWorld for RealStart<'_> {
             }
             StartEvent::Failed(why) => tell(options, why),
             StartEvent::NotStarted(failure) => {
-                tell(options, &format!("{}, it said: {}", failure.ended, quote_failure(failure)));
+                let said = quote_failure(failure).unwrap_or_else(|| "nothing".to_owned());
+                tell(options, &format!("{}, it said: {said}", failure.ended));
                 for line in each_once(&failure.kernel) {
                     tell(options, &format!("the kernel said: {line}"));
                 }

@@ -56,6 +56,7 @@ enum StartOutcome<'a> {
     },
 }
 
+/// Prints to stdout.
 pub fn print_summary(pve: &RealStart, tries: &[Try], end: TriesEnd) {
     let session = pve.session;
     if pve.options.json {
@@ -207,7 +208,8 @@ fn latest_failure(tries: &[Try]) -> Option<String> {
     if let StartFailureCause::Found(reason) = &failed.cause {
         return Some(reason.clone());
     }
-    let why = quote_failure(&failed.output);
+    let why = quote_failure(&failed.output)
+        .unwrap_or_else(|| "Proxmox VE has given no reason".to_owned());
     // A script that cannot run twice must not hide why the start had failed.
     if failed.is_by_script_rerun() {
         if let Some(before) = latest_failure(earlier) {

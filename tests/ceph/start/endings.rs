@@ -141,3 +141,13 @@ fn a_template_or_a_locked_guest_gets_no_try() {
         assert!(ran.code == 4 && ran.stdout.is_empty() && ran.stderr.contains(why), "{ran:?}");
     }
 }
+
+#[test]
+fn ha_has_only_queued_the_start_when_the_time_is_up() {
+    let (node, vmid) = healthy();
+    give_to_ha(&node, vmid, "stopped");
+    executable(&node.path("/tools/ha-manager"), "#!/bin/sh\n");
+    let ran = start(&node, vmid, "--yes --deadline 10");
+    let why = "Proxmox VE has given no reason (the time was up after 1 try)";
+    assert!(ran.code == 124 && summary(&ran.stdout)[0].starts_with(why), "{ran:?}");
+}
