@@ -48,9 +48,12 @@ pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
     // A closed stdout does not abort the work.
     let tell = |line: &str| drop(writeln!(crate::sys::stdout::stdout(), "{}", plain(line)));
     match rescue(&session, &scene.survey, &|_| true, &tell)? {
-        RescueOutcome::Done => {
-            tell(&format!("{title} is running, and all its disks have working Ceph clients"))
-        }
+        RescueOutcome::Done => match describe_disks_off(&session) {
+            Some(unread) => tell(&format!("{title} is running. {unread}")),
+            None => {
+                tell(&format!("{title} is running, and all its disks have working Ceph clients"))
+            }
+        },
         RescueOutcome::Refused(refusal) => return Err(refused(&session, &refusal)),
     }
     Ok(Exit::Ready)

@@ -72,3 +72,19 @@ fn a_disk_with_mode_off_is_not_said_to_have_a_living_client() {
     assert!(ran.code == 0 && !ran.stdout.contains("none of its disks"), "{ran:?}");
     assert!(ran.stdout.contains(&format!("`mode: off` in {SETTINGS}:1")), "{ran:?}");
 }
+
+#[test]
+fn the_rescue_of_one_disk_does_not_vouch_for_another_with_mode_off() {
+    let guest = Guest::start(2, USUAL);
+    let Guest { node, vmid, images, .. } = &guest;
+    node.storage("second", "pool rbd");
+    let file = node.path(&format!("/etc/pve/qemu-server/{vmid}.conf"));
+    let config = std::fs::read_to_string(file).unwrap();
+    node.vm(*vmid, &config.replace("scsi1: ceph-librbd", "scsi1: second"));
+    node.write(SETTINGS, "storages: {second: {mode: off}}\n");
+    guest.ask("stop", serde_json::json!({}));
+    guest.fence_images(&[&images[0]]);
+    let ran = guest.rescue();
+    assert!(ran.code == 0 && !ran.stdout.contains("all its disks"), "{ran:?}");
+    assert!(ran.stdout.contains("is running. `rescue` did not check scsi1"), "{ran:?}");
+}
