@@ -71,34 +71,4 @@ fn of_disk(records: &impl UnwatchedRecords, survey: &Survey, disk: &DiskFacts) -
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::base::reading::Failure;
-    use crate::facts::ceph::image::ImageReading;
-    use crate::samples::sample_survey;
-    use crate::sys::root::Root;
-    use serde_json::json;
-
-    #[test]
-    fn a_watch_that_could_not_be_checked_is_unknown_also_in_the_saved_survey() {
-        let failures: [fn(&mut Survey); 3] = [
-            |survey| survey.node.kernel.mappings = Reading::Unknown(Failure::late("read sysfs")),
-            |survey| survey.disks[1].reading = Some(ImageReading::Unknown(Failure::late("open"))),
-            |survey| {
-                if let Some(ImageReading::Found(facts)) = &mut survey.disks[1].reading {
-                    facts.watchers = Reading::Unknown(Failure::late("read the watchers"));
-                }
-            },
-        ];
-        let directory = tempfile::tempdir().unwrap();
-        let saved_after = |fail: fn(&mut Survey)| {
-            let mut surveys = [sample_survey()];
-            fail(&mut surveys[0]);
-            add_lost_watches(&Root::new(directory.path()), &mut surveys);
-            let saved: Survey = serde_json::from_value(json!(surveys[0])).unwrap();
-            saved.disks[1].unwatched_for
-        };
-        assert_eq!(saved_after(|_| ()), Lookup::Absent);
-        assert_eq!(failures.map(saved_after), [Lookup::Unknown; 3]);
-    }
-}
+mod tests;

@@ -371,4 +371,20 @@ mod tests {
         assert_eq!(purpose(&[overlay]), None, "a filter passes writes on");
         assert_eq!(purpose(&[disk("disk-0", "qcow2", false)]), None, "the image is the overlay");
     }
+
+    #[test]
+    fn a_writer_whose_command_line_resembles_a_readers_is_not_let_in() {
+        for line in [
+            "qemu-nbd -r rbd:vms/disk-1",
+            "qemu-img convert -n rbd:vms/disk-0 /dev/rbd3",
+            "qemu-img convert --not-yet-invented=1 rbd:vms/disk-0 out",
+            // /proc ends the line with a NUL, and the empty word after it is not the target.
+            "qemu-img convert -n in.raw rbd:vms/disk-0 ",
+            // QEMU takes the last of two values.
+            "qemu-nbd --image-opts driver=rbd,pool=vms,image=disk-0,snapshot=s,snapshot=",
+        ] {
+            let words = Vec::from_iter(line.split(' ').map(str::to_owned));
+            assert_eq!(by_command_line(&words, &image()), None, "{line}");
+        }
+    }
 }

@@ -324,6 +324,7 @@ impl ClusterWatches {
             match failure {
                 Some(failure) if failure.is_refusal() && !needed.contains(&pool) => {}
                 Some(failure) => seen.unread.push(failure.to_string()),
+                // `ask` leaves a failure for each pool that it has not searched, which covers this.
                 None => seen.unread.push(format!("the pool {} was not looked into", pool.0)),
             }
         }
@@ -419,3 +420,6 @@ impl<'a> SearchRoute<'a> {
         Self { storage, connection }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -84,6 +84,7 @@ mod tests {
     use crate::facts::pve::config_types::Kind;
     use crate::read::pve::guest::{ConfigSource, read_guest};
     use crate::read::pve::storage;
+    use crate::testing::{make_unreadable, put, tree};
 
     #[test]
     fn qemus_key_is_tried_after_a_refusal_and_not_after_a_silence() {
@@ -113,5 +114,24 @@ mod tests {
             Vec::from_iter(images.map(|(storage, image)| format!("{storage} {image}"))),
             ["one vms/vm-5-edited", "one vms/vm-5-plugged", "two fast/n/vm-5-was"]
         );
+    }
+
+    /// The config says that the disk is mapped, so only the command line shows what QEMU has open.
+    #[test]
+    fn a_vm_is_not_frozen_by_an_image_that_only_its_command_line_names() {
+        let (_directory, root) = tree(&[
+            ("/etc/pve/storage.cfg", "rbd: ceph\n\tpool vms\n\tnamespace n\n\tkrbd 1\n"),
+            ("/etc/pve/nodes/pve1/qemu-server/516.conf", "scsi0: ceph:vm-516-disk-0\n"),
+            ("/var/run/qemu-server/516.pid", "4711\n"),
+            ("/proc/4711/cmdline", "kvm\0"),
+        ]);
+        // No header can be read.
+        make_unreadable(&root, "/etc/pve/priv");
+        let may_ask_qemu = || read_headers(&root, 516, HEADERS_TIMEOUT).is_ok();
+        assert!(may_ask_qemu());
+        put(&root, "/proc/4711/cmdline", "kvm\0-drive\0file=rbd:vms/n/vm-516-disk-0:id=admin\0");
+        assert!(!may_ask_qemu());
+        make_unreadable(&root, "/proc/4711/cmdline");
+        assert!(!may_ask_qemu());
     }
 }

@@ -183,4 +183,15 @@ mod tests {
             assert_eq!(silent_for(&root, CLIENT, "a 1", far(100)), Duration::ZERO, "{text:?}");
         }
     }
+
+    /// What is left of the record happens to equal the locks that the client has now.
+    #[test]
+    fn a_truncated_record_does_not_get_an_active_client_fenced() {
+        let (_directory, root) = tree(&[("/run/x", "")]);
+        silent_for(&root, CLIENT, "a 1\nb 1", far(0));
+        let file = root.path(format!("{RUN}/{}", file_of(CLIENT)));
+        let record = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(file, record.strip_suffix("\nb 1\n").unwrap()).unwrap();
+        assert_eq!(silent_for(&root, CLIENT, "a 1", far(100)), Duration::ZERO);
+    }
 }

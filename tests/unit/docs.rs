@@ -484,6 +484,9 @@ fn every_program_and_long_option_is_in_the_list_of_interfaces() {
     let literal = Regex::new(r#"Command::new\("([a-z-]+)"\)|"(--[a-z][a-z_-]+)""#).unwrap();
     let mut seen = 0;
     for file in files_below(&path("src")) {
+        if file.ends_with("tests.rs") || file.starts_with(path("src/testing")) {
+            continue;
+        }
         let text = std::fs::read_to_string(&file).unwrap();
         let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();
         for found in literal.captures_iter(code) {

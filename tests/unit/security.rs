@@ -12,8 +12,9 @@ fn read(path: impl AsRef<Path>) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     if path.is_dir() {
         let paths = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+        let for_tests = ["tests", "tests.rs", "testing", "testing.rs"];
         return paths
-            .filter(|path| !["tests", "tests.rs", "testing.rs"].iter().any(|it| path.ends_with(it)))
+            .filter(|path| !for_tests.iter().any(|it| path.ends_with(it)))
             .map(read)
             .collect();
     }

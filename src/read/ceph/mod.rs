@@ -37,7 +37,7 @@ pub mod path_mtu;
 pub mod pool_images;
 pub mod qemu_keyring;
 pub mod read_only_commands;
-pub(crate) mod session;
+pub mod session;
 pub mod sharing;
 pub mod strict_json;
 pub mod watches;

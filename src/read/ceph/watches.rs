@@ -195,6 +195,7 @@ impl WatchSearch {
                 Err(failure) => WatchSearchUpdate::Unread(failure),
             });
         });
+        // Reads may have been skipped otherwise. The caller no longer listens then either.
         if wanted.still() {
             let left = others.iter().map(|(image, _)| image.spec.clone()).collect();
             let _ = sender.send(WatchSearchUpdate::Over(left));

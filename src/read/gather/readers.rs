@@ -35,6 +35,7 @@ pub fn add_readers(
     let evidence = &mut survey.node.client_evidence;
     evidence.watch_owners = watch_owners;
     evidence.device_readers = device_readers;
+    // `why_not_written` asks for the lock `backup` too.
     evidence.is_backup_of_stopped_vm =
         survey.guest.locked() == Some("backup") && is_backup_of_stopped_vm(root, survey.guest.vmid);
 }
@@ -149,3 +150,6 @@ fn device_readers(root: &Root, survey: &Survey, limit: Duration) -> BTreeSet<(u3
     });
     readers.into_iter().flatten().flatten().collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -32,3 +32,42 @@ fn found_stopped(TaskLog { said, error }: &TaskLog, vmid: u32) -> bool {
     let status = last.lines().find_map(|line| line.strip_prefix("INFO: status = "));
     last.starts_with(&format!("{vmid} (qemu)\n")) && status == Some("stopped")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{put, tree};
+
+    fn backup_of(vmid: u32, status: &str) -> String {
+        format!("INFO: Starting Backup of VM {vmid} (qemu)\nINFO: status = {status}\n")
+    }
+
+    /// Whether VM 516 counts as a reader if a task of this type starts it.
+    fn only_reads(kind: &str, log: Option<&str>) -> bool {
+        let upid = format!("UPID:pve1:0000ABCD:00000001:6700000A:{kind}:516:root@pam:");
+        let title = format!("/proc/{}/cmdline", nix::unistd::getpgrp());
+        let (_directory, root) = tree(&[(&title, format!("task {upid}"))]);
+        if let Some(log) = log {
+            put(&root, &format!("{TASKS}/A/{upid}"), log);
+        }
+        is_backup_of_stopped_vm(&root, 516)
+    }
+
+    #[test]
+    fn a_vm_that_may_run_after_its_backup_does_not_start_beside_another_writer() {
+        let (stopped, running) = (backup_of(516, "stopped"), backup_of(516, "running"));
+        assert!(only_reads("vzdump", Some(&stopped)));
+        assert!(!only_reads("vzdump", None));
+        assert!(!only_reads("qmstart", Some(&stopped)));
+        for log in [
+            running.clone(),
+            backup_of(515, "stopped"),
+            // A script may print anything, such as the log of an earlier backup.
+            format!("{running}INFO: status = stopped\n"),
+            format!("{stopped}{running}"),
+            format!("{stopped}TASK ERROR: job errors\n{running}"),
+        ] {
+            assert!(!only_reads("vzdump", Some(&log)), "{log}");
+        }
+    }
+}
