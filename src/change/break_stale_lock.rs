@@ -140,6 +140,7 @@ impl LockBreaker {
             .map_err(|errno| self.failed("reach the pool of", errno))?;
         let image = pool.open_for_writing(permit).map_err(NotBroken::Failed)?;
         let is_watched = self.judge(&image, session.instance_id())?;
+        // The caller waits beyond `begins_until`, so the second condition covers the first.
         if !wanted.still() || Instant::now() > self.begins_until {
             return Err(NotBroken::Failed(late(&self.connection, spec)));
         }

@@ -469,3 +469,6 @@ fn is_about_other(
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,7 +9,7 @@ pub(crate) mod guest_lock;
 pub mod ha_hand_back;
 pub mod hook;
 pub mod image_meta;
-mod image_meta_writer;
+pub mod image_meta_writer;
 pub mod invalidate_map;
 pub mod last_start;
 pub mod mail;

@@ -33,6 +33,16 @@ use std::time::Duration;
 pub fn node(image_id: &str) -> (tempfile::TempDir, Root) {
     let directory = tempfile::tempdir().unwrap();
     let root = Root::new(directory.path());
+    add_device(&root, 0, image_id);
+    std::fs::create_dir_all(root.path("/var/lock/qemu-server")).unwrap();
+    std::fs::create_dir_all(root.path("/etc/pve/nodes/pve1/qemu-server")).unwrap();
+    std::fs::write(root.path("/etc/pve/nodes/pve1/qemu-server/516.conf"), "").unwrap();
+    std::fs::write(root.path("/etc/pve/storage.cfg"), "").unwrap();
+    (directory, root)
+}
+
+/// Maps an image with the name `a` and this id.
+pub fn add_device(root: &Root, number: u32, image_id: &str) {
     let device = [
         ("pool", "rbd"),
         ("name", "a"),
@@ -43,18 +53,14 @@ pub fn node(image_id: &str) -> (tempfile::TempDir, Root) {
         ("image_id", image_id),
     ];
     for (file, text) in device {
-        let file = root.path(format!("/sys/bus/rbd/devices/0/{file}"));
+        let file = root.path(format!("/sys/bus/rbd/devices/{number}/{file}"));
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(file, text).unwrap();
     }
-    std::fs::create_dir_all(root.path("/var/lock/qemu-server")).unwrap();
-    std::fs::create_dir_all(root.path("/etc/pve/nodes/pve1/qemu-server")).unwrap();
-    std::fs::write(root.path("/etc/pve/nodes/pve1/qemu-server/516.conf"), "").unwrap();
-    (directory, root)
 }
 
 /// What was seen there before: no task works on the guests 516 and 600, which name the image.
-fn seen() -> Survey {
+pub fn seen() -> Survey {
     let stopped = || BTreeMap::from([516, 600].map(|vmid| (vmid, Reading::Known(false))));
     let holders = Reading::Known(Vec::new());
     let users = MappingUsers { holders, guests: stopped(), locked: stopped(), udev: false };
@@ -68,7 +74,7 @@ fn seen() -> Survey {
     survey
 }
 
-struct Asks(Vec<Action>);
+pub struct Asks(pub Vec<Action>);
 
 impl ChangeSource for Asks {
     fn wanted(&self, _: &Survey) -> Vec<Action> {

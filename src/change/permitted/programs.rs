@@ -229,3 +229,44 @@ fn snippet_script(folders: &[String], files: &[SnippetFile]) -> String {
     }
     script
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{permit_under, tree};
+
+    /// Runs the script for another node on this tree.
+    fn run_on_other_node(root: &Root, path: &str, writes: bool) {
+        let file = SnippetFile { path: path.to_owned(), writes, mount_point: None };
+        let bash = Command::words("bash -s").env("RBD_PREFLIGHT_ROOT", root.path("/"));
+        System.run(&bash.stdin(snippet_script(&[], &[file]))).unwrap().check().unwrap();
+    }
+
+    #[test]
+    fn a_snippets_name_is_not_run_as_a_command_on_another_node() {
+        let (_directory, root) = tree::<&str>(&[]);
+        let path = "/snippets/rbd-preflight+local+$(echo run).sh";
+        run_on_other_node(&root, path, true);
+        assert_eq!(root.read_text(path).unwrap().as_deref(), Some(SNIPPET));
+    }
+
+    #[test]
+    fn an_administrators_file_on_another_node_is_not_overwritten() {
+        let path = "/snippets/rbd-preflight";
+        let (_directory, root) = tree(&[(path, "my notes")]);
+        run_on_other_node(&root, path, true);
+        assert_eq!(root.read_text(path).unwrap().as_deref(), Some("my notes"));
+    }
+
+    #[test]
+    fn a_task_that_takes_no_lock_does_not_pass_for_one_that_does() {
+        assert!(permit_under(&LockedByCommand, DelegatedTask::EndBulkStart).is_none());
+    }
+
+    #[test]
+    fn another_node_is_not_changed_before_the_administrator_has_agreed() {
+        let (_directory, root) = tree::<&str>(&[]);
+        run_on_other_node(&root, "/snippets/rbd-preflight", false);
+        assert!(!root.path("/snippets").exists());
+    }
+}

@@ -54,3 +54,41 @@ impl ByMonitors for KeyStep {
         Some(command.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::pve::block_graph::QemuDrive;
+    use crate::read::pve::qmp::Qmp;
+    use crate::samples::action;
+    use crate::testing::fake_qemu::FakeQemu;
+    use crate::testing::{HANG, permit_for, tree};
+
+    /// Returns which of a rescue's commands reach QEMU with the permit for this change.
+    fn sent_with(change: impl ByQemu) -> Vec<&'static str> {
+        let (_directory, root) = tree::<&str>(&[]);
+        let qemu = FakeQemu::start(&root, 516);
+        let permit = permit_for(change);
+        let mut qmp = Qmp::connect(&root, 516, HANG).unwrap();
+        let mut commands = vec!["cont", "drive-mirror", "blockdev-del"];
+        for command in &commands {
+            let _ = qmp.change(&permit, command, json!({}));
+        }
+        commands.retain(|command| !qemu.received(command).is_empty());
+        commands
+    }
+
+    #[test]
+    fn no_step_resumes_a_guest_or_replaces_its_disk_on_the_permit_of_another() {
+        let unmap = action("a", Change::Unmap { device: 0 });
+        let (key, drive) = ("scsi0".to_owned(), QemuDrive::default());
+        let swap = Swap { key: key.clone(), device: Some(1), drive: drive.clone() };
+        let reopen =
+            Reopen { key, target: unmap.target.clone(), dead: String::new(), drive, size: None };
+        assert_eq!(sent_with(ResumeGuest), ["cont"]);
+        assert_eq!(sent_with(swap), ["drive-mirror", "blockdev-del"]);
+        assert_eq!(sent_with(reopen), ["drive-mirror", "blockdev-del"]);
+        assert_eq!(sent_with(unmap), ["blockdev-del"]);
+        assert_eq!(sent_with(action("a", Change::Map { noshare: true, rxbounce: false })), [""; 0]);
+    }
+}

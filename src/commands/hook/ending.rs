@@ -37,7 +37,7 @@
 //!
 //! `on_error` counts once the settings are read, and never for a migration, for disks with
 //! `mode: report`, or in the other phases ([`Fallback`]). `tests/ceph/ending.rs` tests the table,
-//! and `tests/kernel/no_start.rs` the unmapping.
+//! and `tests/kernel/no_start.rs` the unmapping of real devices.
 
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
@@ -377,7 +377,8 @@ impl Ending {
         }
     }
 
-    /// A hookscript that cannot run fails the task, as it would without us.
+    /// A hookscript that cannot run fails the task, as it would without us. Without the
+    /// confirmation, the snippet would try the script itself, and fail too.
     fn fail_for_own_script(&self, error: &Error) -> Exit {
         self.verdict_fd.confirm_exit_code();
         say(&format!("the earlier hookscript of guest {}: {}", self.vmid, error_text(error)));
@@ -396,3 +397,6 @@ fn as_refusal(exit: Exit) -> Option<Exit> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests;
