@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-fn lock_break(image: &Spec, owner: &Locker) -> Action {
+pub fn lock_break(image: &Spec, owner: &Locker) -> Action {
     let target = Target {
         storage: String::new(),
         fsid: String::new(),

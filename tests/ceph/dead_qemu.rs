@@ -9,8 +9,11 @@ use crate::common::{HANG, Lab, executable, wait_until};
 use crate::report_mode::forecast;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rbd_preflight::change::session::GuestSession;
+use rbd_preflight::facts::last_start::StartNote;
 use rbd_preflight::facts::process::ProcessStat;
 use rbd_preflight::journal::last_start::read_start_note;
+use rbd_preflight::read::client_evidence;
 use rbd_preflight::sys::procfs::read_process_stat;
 use rbd_preflight::sys::root::Root;
 use std::io::{BufRead, BufReader, Write};
@@ -372,4 +375,17 @@ fn a_frozen_owner_never_writes_beside_the_next_qemu() {
     qmp.write_all(br#"{"execute":"qmp_capabilities"}{"execute":"cont"}"#).unwrap();
     new.writes_on();
     assert!(flushes() <= most, "both guests have written: {hook:?}");
+}
+
+/// Ceph would have dropped a dead QEMU's watch by then, so a watch that is left has a live client.
+#[test]
+fn a_writer_does_not_pass_for_a_failed_start_beyond_the_clusters_own_watch_timeout() {
+    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.append("/etc/pve/ceph.conf", "\n[client]\nosd_client_watch_timeout = 7\n");
+    let _writer = node.lab.writer(&spec);
+    let root = Root::new(node.path("/"));
+    let survey = GuestSession::open(&root, vmid).unwrap().survey_within(HANG).unwrap();
+    let note = StartNote { at: Default::default(), images: [].into() };
+    let start = client_evidence::failed_start(&root, &survey, note, HANG).unwrap();
+    assert_eq!(start.watch_timeout.take().unwrap().as_secs(), 7);
 }
