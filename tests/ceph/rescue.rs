@@ -3,6 +3,7 @@
 
 mod advice;
 mod caches;
+mod interference;
 mod modes;
 mod object_map;
 mod other_host;

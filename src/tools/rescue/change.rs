@@ -80,6 +80,32 @@ impl RescueScene {
         Self::of(session, survey)
     }
 
+    /// Reads the state after a step. `next` is the step that was planned to follow it.
+    fn after(
+        mut self,
+        session: &GuestSession,
+        step: &RescueStep,
+        next: Option<&RescueStep>,
+    ) -> Result<Self> {
+        let invalidated = std::mem::take(&mut self.invalidated);
+        // Ask Ceph again after a reopen, to see QEMU's new client, and after a map, to see whether
+        // the new device still has the lock (QEMU reads from it next, which takes the lock back).
+        // An invalidation may have waited for seconds. Also confirm before resuming that no other
+        // client uses the images.
+        let by_ceph =
+            !matches!(step, RescueStep::Swap(_) | RescueStep::Resume | RescueStep::Unmap(_));
+        let mut scene = if by_ceph || matches!(next, Some(RescueStep::Resume)) {
+            Self::take(session)?
+        } else {
+            self.again(session)?
+        };
+        // A guest that pauses again has had a new error.
+        if *step != RescueStep::Resume {
+            scene.invalidated = invalidated;
+        }
+        Ok(scene)
+    }
+
     /// Rereads the node and QEMU, but keeps the earlier results from Ceph.
     fn again(self, session: &GuestSession) -> Result<Self> {
         let survey = session
@@ -193,10 +219,8 @@ pub fn rescue(
         if finished_steps.iter().filter(|other| *other == step).count() >= TRIES {
             bail!("{}: tried {TRIES} times without effect", step.describe());
         }
-        let made = work.make(step, &scene);
-        let mut invalidated = std::mem::take(&mut scene.invalidated);
-        match (step, made) {
-            (RescueStep::Invalidate(map), Ok(())) => invalidated.push(map.key.clone()),
+        match (step, work.make(step, &scene)) {
+            (RescueStep::Invalidate(map), Ok(())) => scene.invalidated.push(map.key.clone()),
             (RescueStep::Invalidate(map), Err(error)) => {
                 return Ok(RescueOutcome::Refused(RescueRefusal {
                     disk: Some(map.key.clone()),
@@ -207,24 +231,11 @@ pub fn rescue(
                     instead: Instead::Again,
                 }));
             }
+            // The next reading would also show that the step is still to be made.
             (_, made) => made?,
         }
         finished_steps.push(step.clone());
-        // Ask Ceph again after a reopen, to see QEMU's new client, and after a map, to see whether
-        // the new device still has the lock (QEMU reads from it next, which takes the lock back).
-        // An invalidation may have waited for seconds. Also confirm before resuming that no other
-        // client uses the images.
-        let by_ceph =
-            !matches!(step, RescueStep::Swap(_) | RescueStep::Resume | RescueStep::Unmap(_));
-        scene = if by_ceph || matches!(left.get(1), Some(RescueStep::Resume)) {
-            RescueScene::take(session)?
-        } else {
-            scene.again(session)?
-        };
-        // A guest that pauses again has had a new error.
-        if *step != RescueStep::Resume {
-            scene.invalidated = invalidated;
-        }
+        scene = scene.after(session, step, left.get(1))?;
     }
 }
 
@@ -621,84 +632,4 @@ fn to_action_result(result: Result<(), Failure>) -> ActionResult {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::base::reading::Reading;
-    use crate::change::tests::node;
-    use crate::samples::{action, sample_survey};
-    use crate::settings::Settings;
-
-    /// Why a rescue of a stopped guest does not make a step while it has locked the image `locked`.
-    fn refusal(step: &RescueStep, locked: &str) -> String {
-        let (_directory, root) = node("b");
-        let survey = sample_survey();
-        let session = GuestSession::with(&root, survey.guest.clone(), &Settings::default());
-        let locked = action(locked, Change::Unmap { device: 0 }).target;
-        let (names, holder) =
-            (LockName::image(locked.identity()), LockHolder { pid: 1, vmid: None });
-        let run = RescueRun {
-            session: &session,
-            id: new_run_id(),
-            images: RunLock::acquire_all(&root, names, holder, Duration::ZERO).unwrap(),
-            _guest: GuestLock::take(&root, 516, WorkLength::Rescue).unwrap(),
-            tell: &|_| (),
-        };
-        let look = RescueScene {
-            survey,
-            machine: QemuBlockGraph::default(),
-            unasked: None,
-            earlier: Vec::new(),
-            invalidated: Vec::new(),
-        };
-        let refusal = run.make(step, &look).unwrap_err().to_string();
-        assert_eq!(Journal::open(&root).read_all().unwrap().0.len(), 0, "{refusal}");
-        refusal
-    }
-
-    #[test]
-    fn a_step_that_the_rules_do_not_ask_for_is_not_begun() {
-        for step in
-            [RescueStep::Resume, RescueStep::Unmap(action("a", Change::Unmap { device: 0 }))]
-        {
-            let why = refusal(&step, "a");
-            assert!(why.contains("the guest is not running on this node"), "{why}");
-        }
-    }
-
-    #[test]
-    fn the_lock_of_a_disks_image_covers_its_device_also_after_the_pool_was_renamed() {
-        let (_directory, root) = node("a");
-        let mut survey = json!(sample_survey());
-        survey["disks"][1]["reading"]["found"]["pool_id"] = json!(3);
-        let mut survey: Survey = serde_json::from_value(survey).unwrap();
-        let image = survey.identity(&survey.disks[1]).unwrap();
-        let holder = LockHolder { pid: 1, vmid: None };
-        let images = RunLock::acquire_all(&root, LockName::image(image), holder, Duration::ZERO);
-        let device = serde_json::from_value(json!({
-            "id": 0, "pool": "earlier", "pool_id": 3, "namespace": null, "image": image.name,
-            "image_id": image.id, "snapshot": null, "fsid": image.fsid, "options": null,
-            "client_address": "10.0.0.11:0/5", "client": 5,
-        }))
-        .unwrap();
-        let unmap = crate::diagnose::unmapping::unmap(&device);
-        survey.node.kernel.mappings = Reading::Known(vec![device].into());
-        let look = RescueScene {
-            survey,
-            machine: QemuBlockGraph::default(),
-            unasked: None,
-            earlier: Vec::new(),
-            invalidated: Vec::new(),
-        };
-        let turn = Turn { images: &images.unwrap(), step: &RescueStep::Resume, look: &look };
-        assert!(turn.covers(&unmap));
-        let is_locked = |key: &str| turn.has_disk(|disk| disk.disk.key == key);
-        assert_eq!(["scsi0", "scsi1"].map(is_locked), [false, true]);
-    }
-
-    /// The locks are taken by an earlier reading, and a disk may have been plugged in since.
-    #[test]
-    fn an_image_that_the_rescue_has_not_locked_is_left_alone() {
-        let why = refusal(&RescueStep::Unmap(action("a", Change::Unmap { device: 0 })), "other");
-        assert!(why.contains("this run has not locked what it would change"), "{why}");
-    }
-}
+mod tests;

@@ -142,8 +142,8 @@ pub fn begin_resume(root: &Root, vmid: u32) {
     });
 }
 
-/// Whether the guest was resumed.
-fn resume(root: &Root, vmid: u32) -> Result<bool> {
+/// Does the work of [`begin_resume`], and returns whether the guest was resumed.
+pub fn resume(root: &Root, vmid: u32) -> Result<bool> {
     let session = open(root, vmid)?;
     // An automatic resume needs `mode: repair`. In `report` and `check`, a manual `rescue` still
     // resumes a guest after a timeout, but it gives no fenced disk a new client.

@@ -1,0 +1,53 @@
+//! Something happens between the decision to rescue or resume a guest and the first step.
+
+use super::Guest;
+use crate::common::guest::USUAL;
+use rbd_preflight::change::session::GuestSession;
+use rbd_preflight::facts::run_id::LockHolder;
+use rbd_preflight::journal::run_lock::{LockName, RunLock};
+use rbd_preflight::sys::root::Root;
+use rbd_preflight::tools::rescue::change::{RescueOutcome, RescueScene, rescue};
+use rbd_preflight::tools::rescue::command::resume;
+use std::time::Duration;
+
+/// Returns a fenced guest, and the scene that shows that it can be rescued.
+fn fenced_guest() -> (Guest, GuestSession, RescueScene) {
+    let guest = Guest::start(1, USUAL);
+    guest.fence_until_paused();
+    let session = GuestSession::open(&Root::new(guest.node.path("/")), guest.vmid).unwrap();
+    let scene = RescueScene::take(&session).unwrap();
+    assert_ne!(scene.steps(&session).unwrap(), []);
+    (guest, session, scene)
+}
+
+fn assert_untouched(guest: &Guest) {
+    assert_eq!((guest.status().as_str(), guest.node.journal()), ("io-error", Vec::new()));
+}
+
+/// The watcher has seen only a timeout, and the guest was fenced just afterwards.
+#[test]
+fn an_automatic_resume_does_not_undo_a_fence() {
+    let (guest, session, _) = fenced_guest();
+    assert!(!resume(&session.root, guest.vmid).unwrap());
+    assert_untouched(&guest);
+}
+
+#[test]
+fn a_writer_that_came_while_rescue_waited_for_a_yes_is_not_disturbed() {
+    let (guest, session, scene) = fenced_guest();
+    let other = guest.node.lab.writer(&guest.images[0]);
+    let outcome = rescue(&session, &scene.survey, &|_| true, &|_| ()).unwrap();
+    assert!(matches!(outcome, RescueOutcome::Refused(_)) && other.alive());
+    assert_untouched(&guest);
+}
+
+#[test]
+fn a_rescue_does_not_take_an_image_from_another_run() {
+    let (guest, session, RescueScene { survey, .. }) = fenced_guest();
+    let names = LockName::image(survey.identity(&survey.disks[0]).unwrap());
+    let holder = LockHolder { pid: std::process::id(), vmid: Some(600) };
+    let _other_run = RunLock::acquire_all(&session.root, names, holder, Duration::ZERO).unwrap();
+    let ran = guest.rescue();
+    assert_eq!(ran.code, 75, "{ran:?}");
+    assert_untouched(&guest);
+}
