@@ -1,6 +1,7 @@
 //! Tests `attach`, `detach` and guests' own scripts with the real binary and fakes of Proxmox VE's
 //! programs (`tests/fakes`).
 
+mod interference;
 mod move_and_restore;
 mod own_script;
 

@@ -1,6 +1,8 @@
 //! `keys`: changing a key in place freezes every client that uses it, while giving a storage its
 //! own user freezes none. The tests run the real binary with a stand-in for `pvesm`.
 
+mod steps;
+
 use super::advice::{guard_of, paste, run_all, steps_of};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{HANG, Lab, Writer, succeed, wait_until};

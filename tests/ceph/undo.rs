@@ -3,6 +3,7 @@
 use super::advice::{guard_of, paste};
 use crate::common::node::{DEFAULT, Node, Ran};
 use crate::common::{HANG, wait_until};
+use rbd_preflight::facts::run_id::RunId;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -315,4 +316,14 @@ fn an_undoing_that_was_cut_off_is_finished() {
     let ran = undo(&node, &undoing);
     assert_eq!(ran.code, 0, "{ran:?}");
     assert!(maps_are_valid(&node, &spec), "{ran:?}");
+}
+
+#[test]
+fn a_run_that_is_still_at_work_is_not_undone_by_half() {
+    let (node, vmid, spec) = Node::with_vm(&format!("{DEFAULT},journaling"));
+    let run = repaired(&node, vmid);
+    cut_off(&node);
+    node.write(&format!("/proc/{}/comm", RunId(run.clone()).pid().unwrap()), "rbd-preflight\n");
+    let ran = undo(&node, &run);
+    assert_eq!((ran.code, node.features(&spec).join(",").as_str()), (75, DEFAULT), "{ran:?}");
 }

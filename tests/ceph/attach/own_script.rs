@@ -354,3 +354,14 @@ fn a_vm_that_its_script_has_started_itself_is_running() {
         std::fs::remove_file(host.node.path("/once")).unwrap();
     }
 }
+
+/// Such a script may be all that keeps two VMs from one disk.
+#[test]
+fn a_guest_that_its_own_script_has_refused_does_not_start_at_a_second_call() {
+    let tree = super::Tree::new();
+    let script = format!("#!/bin/sh\n! mkdir {}\n", tree.path("/called").display());
+    executable(&tree.path("/var/lib/vz/snippets/old.sh"), &script);
+    tree.good("rbd-preflight", &["attach", "517", "--yes"]);
+    let ran = tree.run("qm", &["start", "517"]);
+    assert!(ran.code != 0 && tree.path("/called").exists(), "{ran:?}");
+}

@@ -134,6 +134,7 @@ pub fn plan_key(
     file: &str,
     from: Option<String>,
 ) -> Result<KeyStep> {
+    // `judge` checks this again, right before the step.
     readers::refuse_if_shared(storage, user, file)?;
     // An interrupted renewal has already added the same key.
     let is_repeated = || {
@@ -181,6 +182,7 @@ fn key_in_text(keyring: &str, user: &str) -> Option<Secret> {
     Some(Secret(key.value))
 }
 
+/// A keyring that cannot be read is not empty. `write_config` would not replace it either.
 fn keyring_text(file: &str) -> Result<String> {
     match read_config_text(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
@@ -257,3 +259,6 @@ fn is_spare(storage: &KeyStorage<'_>, user: &str, copy: &str) -> bool {
             None => false,
         }
 }
+
+#[cfg(test)]
+mod tests;

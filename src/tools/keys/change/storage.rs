@@ -37,6 +37,7 @@ pub struct KeyStorage<'a> {
 impl<'a> KeyStorage<'a> {
     /// `limit` is how long the cluster may take to answer.
     pub fn read(root: &'a Root, id: &str, limit: Duration) -> Result<Self> {
+        // Each step checks this again.
         has_quorum(root)?;
         let Some(section) = storage::load(root)?.rbd(id).cloned() else {
             return Err(ExitCodeError::error(Exit::Usage, format!("{id} is not an rbd storage")));

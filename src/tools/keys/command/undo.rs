@@ -107,6 +107,7 @@ fn restore_key(
     if now == old || !is_as_left && change.result["result"] != "done" {
         return Ok(None);
     }
+    // `new_key` would stop the step too, but only after the question.
     if old.is_none() {
         return refuse(format!("the earlier key of client.{user} is no longer in {kept}"));
     }

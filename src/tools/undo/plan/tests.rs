@@ -5,9 +5,13 @@ use crate::facts::run_id::RunId;
 use crate::journal::runs::runs;
 use crate::journal::{Intent, JournalRecord, RecordPhase, SCHEMA};
 use crate::legacy::rbd_id_mtime::RbdIdMtime;
+use crate::rbd::action::Change;
 use crate::rbd::features::Features;
-use crate::tools::undo::plan::had_its_name;
+use crate::samples::{of_example, sample_survey};
+use crate::settings::Settings;
+use crate::settings::policy::Policy;
 use crate::tools::undo::plan::image_past::{self, ImageHistory};
+use crate::tools::undo::plan::{UndoPlan, UndoVerdict, had_its_name};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -145,4 +149,88 @@ proptest! {
         prop_assert_eq!(past.changed_since(Features(b & a)), None);
         prop_assert!([0x1, 0x5, 0x1d, 0x45, 0x5d].contains(&(b & a)));
     }
+}
+
+/// The undo of a run that has turned on exclusive-lock and the object map of the example's scsi0.
+struct Undo {
+    records: Vec<JournalRecord>,
+    survey: Value,
+    policy: Policy,
+}
+
+impl Undo {
+    fn new() -> Self {
+        let action = of_example(Change::EnableFeatures { features: Features(0x1c) });
+        let mut records = records_on("", "", &[(true, 0x1c, 0x21, done())]);
+        records[0].change.image = Some(action.target.spec.to_string());
+        records[0].change.action = json!(action);
+        records[0].change.guest = Some(516);
+        records[0].change.guest_uuid = Some("the first".into());
+        let policy = Policy::new(Settings::default().for_guest(516, [""; 0]));
+        let undo = Self { records, survey: json!(sample_survey()), policy };
+        assert!(matches!(undo.verdict(), UndoVerdict::Change(_)), "{:?}", undo.verdict());
+        undo
+    }
+
+    fn verdict(&self) -> UndoVerdict {
+        let runs = &runs(&self.records, &|_| false);
+        let plan = UndoPlan { run: &runs[0], runs, policy: &self.policy, names: &[] };
+        plan.judge(&serde_json::from_value(self.survey.clone()).unwrap()).remove(0).verdict
+    }
+
+    #[track_caller]
+    fn assert_refused(&self, words: &str) {
+        let verdict = self.verdict();
+        assert!(
+            matches!(&verdict, UndoVerdict::Refused(why) if why.contains(words)),
+            "{verdict:?}"
+        );
+    }
+}
+
+#[test]
+fn a_later_guest_with_the_same_number_keeps_its_features() {
+    let mut undo = Undo::new();
+    undo.survey["guest"]["uuid"] = json!("the second");
+    undo.assert_refused("a different guest now");
+}
+
+#[test]
+fn another_image_with_the_same_name_keeps_its_features() {
+    let mut undo = Undo::new();
+    undo.survey["disks"][0]["reading"]["found"]["id"] = json!("34cd");
+    undo.assert_refused("a different image now");
+    let mut undo = Undo::new();
+    undo.survey["clusters"][0]["known"]["fsid"] = json!("another");
+    undo.assert_refused("another cluster now");
+}
+
+#[test]
+fn an_image_that_proxmox_ve_no_longer_gives_the_guest_keeps_its_features() {
+    let mut undo = Undo::new();
+    undo.survey["disks"][0]["pve_drops"] = json!({ "why": "a bad size", "unknown_option": false });
+    undo.assert_refused("a bad size");
+}
+
+#[test]
+fn a_later_releases_run_is_not_undone_by_half() {
+    let mut undo = Undo::new();
+    let mut unknown = JournalRecord { step: 1, ..undo.records[0].clone() };
+    unknown.change.action["change"] = json!("not-yet-invented");
+    undo.records.push(unknown);
+    undo.assert_refused("this version does not know");
+}
+
+#[test]
+fn an_image_that_has_got_a_journal_since_keeps_its_exclusive_lock() {
+    let mut undo = Undo::new();
+    undo.survey["disks"][0]["reading"]["found"]["features"] = json!(Features(0x7d));
+    undo.assert_refused("requires exclusive-lock");
+}
+
+#[test]
+fn features_that_the_settings_protect_stay_on() {
+    let mut undo = Undo::new();
+    undo.policy.settings.general.change.features = false;
+    undo.assert_refused("the settings do not allow it");
 }
