@@ -31,10 +31,11 @@ impl Tree {
     }
 }
 
-/// Returns a block of commands from the manual, for this guest.
-fn manual(block: usize, tool: &str, vmid: u32) -> String {
+/// Returns the manual's block of commands that has this beginning, for this guest.
+fn manual(beginning: &str, tool: &str, vmid: u32) -> String {
     let page = include_str!("../../../docs/move-and-restore.md");
-    let commands = page.split("```sh").nth(block + 1).unwrap().split("```").next().unwrap();
+    let block = page.split("```sh\n").find(|block| block.starts_with(beginning)).unwrap();
+    let commands = block.split("```").next().unwrap();
     commands.replace("516", &vmid.to_string()).replace("qm", tool).replace("own.sh", "old.sh")
 }
 
@@ -52,16 +53,19 @@ fn the_limits_are_named_once_before_a_change_but_not_by_the_timer() {
     assert_eq!(named(&timer_command()), [0, 0]);
     assert!(tree.config(518).contains(OURS));
 
-    tree.paste(&manual(0, "qm", 517));
+    tree.paste(&manual("rbd-preflight detach", "qm", 517));
     assert!(!tree.config(517).contains("hookscript"));
 }
 
 #[test]
 fn the_manuals_steps_start_a_restored_guest() {
     for (tool, place, vmid) in [("qm", "qemu-server", 516), ("pct", "lxc", 520)] {
-        for (script, block, calls) in
-            [(OURS, 1, 0), (WITH_OLD, 1, 4), (WITH_OLD, 2, 4), (OURS, 3, 0)]
-        {
+        for (script, block, calls) in [
+            (OURS, "rbd-preflight attach", 0),
+            (WITH_OLD, "rbd-preflight attach", 4),
+            (WITH_OLD, "qm set 516 --hookscript", 4),
+            (OURS, "qm set 516 --delete", 0),
+        ] {
             let tree = Tree::new();
             tree.guest(&format!("pve1/{place}/{vmid}"), &format!("hookscript: {script}\n"));
             let ran = tree.run(tool, &["start", &vmid.to_string()]);
