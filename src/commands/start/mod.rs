@@ -6,17 +6,17 @@
 //!    end ([`TriesEnd`]) gives the exit code.
 //! 3. `summary.rs` names the outcome, and prints the last lines.
 //!
-//! A refusal before the tries goes to stderr, and the summary goes to stdout.
+//! The summary goes to stdout. A refusal before the tries and any error go to stderr instead.
 //!
 //! | what ends the tries | [`TriesEnd`] | exit code |
 //! |---|---|---|
 //! | the guest runs | `Running` | 0 |
-//! | a check finds a reason that no allowed repair removes | `Blocked` | 3, or 4 if unsafe |
+//! | a check or the hook finds what no allowed repair cures | `Blocked` | 3, or 4 if unsafe |
 //! | HA gives up, and the next try's check finds its state `error` | `Blocked` | 3 |
 //! | a start fails for lack of a repair that `mode: report` forbids | `GaveUp` | 3 |
-//! | a start fails twice in the same way, and not at a disk | `GaveUp` | 3 |
+//! | another try would not help, or somebody has stopped the guest | `GaveUp` | 3 |
 //! | the time runs out while a check waits for a reason to pass | `Blocked` | 3, or 4 if unsafe |
-//! | the time is up before the next try | `TimeUp` | 124 |
+//! | the time is up before the next try, however the last one failed | `TimeUp` | 124 |
 //! | the last try fails, even if it has run out of time | `GaveUp` | 3 |
 
 mod messages;
@@ -49,7 +49,7 @@ use crate::sys::time::since_boot;
 use anyhow::Result;
 use std::time::Duration;
 
-/// The default deadline, after which no new attempt begins.
+/// The default of [`TryOptions::limit`].
 const LIMIT: Duration = Duration::from_secs(600);
 
 /// Repairs and starts a guest, and retries as long as another attempt could succeed.

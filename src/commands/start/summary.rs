@@ -24,8 +24,7 @@ const UNEXPLAINED: &str = "A check of the disks finds no cause, and only in `mod
 
 /// What the last lines say. The first outcome that applies counts.
 ///
-/// The exit code is [`TriesEnd::exit`]. It is 0 for `Running`, and 3 for all others, with two
-/// exceptions: 4 if a start would be unsafe, and 124 if the time was up before the next try.
+/// The exit code does not depend on it, but only on how the tries have ended ([`super`]).
 enum StartOutcome<'a> {
     Running,
     /// HA has put the guest in the state `error`, which blocks the next try. The mode may have
@@ -37,8 +36,7 @@ enum StartOutcome<'a> {
     },
     /// The guest needs a repair that its mode forbids.
     RepairWithheld(WithheldRepair),
-    /// The check of the last try has found a reason against the start. If it has used up the time
-    /// by waiting for that reason to pass, the exit code is still 3 or 4.
+    /// The check of the last try has found a reason against the start.
     Blocked(&'a GuestReport),
     /// The time was up before the first try.
     NotTried,
@@ -50,7 +48,7 @@ enum StartOutcome<'a> {
     FailedAtHealthyDisk {
         why: String,
     },
-    /// The start has failed, and `start` has given up or run out of time.
+    /// The try has failed in another way, and `start` has given up or run out of time.
     Failed {
         why: String,
     },

@@ -21,7 +21,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy)]
 pub struct TryOptions {
     pub tries: u32,
-    /// No further try begins after this time.
+    /// After this time, no further try begins, and the current one stops waiting.
     pub limit: Duration,
     /// Whether our hook runs the guest's own hookscript, and then checks the disks itself.
     pub hook_decides: bool,
@@ -36,7 +36,7 @@ pub struct Try {
     pub result: TryResult,
 }
 
-/// What came of one try. Proxmox VE was asked for the start only in the first two cases.
+/// What came of one try. In the last three cases, Proxmox VE was not asked for the start.
 #[derive(Debug)]
 pub enum TryResult {
     Started,
@@ -49,7 +49,7 @@ pub enum TryResult {
     CalledOff(String),
 }
 
-/// A start that Proxmox VE or HA has tried, and after which the guest does not run.
+/// A request to Proxmox VE or HA after which the guest does not run. HA may still have it queued.
 #[derive(Debug)]
 pub struct FailedStart {
     pub output: StartOutput,
