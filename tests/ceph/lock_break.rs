@@ -85,23 +85,26 @@ impl LockedImage {
         with_permit(action, |permit| break_stale_lock(permit, connection, lost, limit))
     }
 
+    fn is_owner_on_blocklist(&self) -> bool {
+        self.lab.ceph(&["osd", "blocklist", "ls", "-f", "json"]).contains(&self.owner.address)
+    }
+
     #[track_caller]
     fn assert_owner_is_not_fenced(&self) {
-        assert!(
-            !self.lab.ceph(&["osd", "blocklist", "ls", "-f", "json"]).contains(&self.owner.address)
-        );
-        assert!(self.writer.alive());
+        assert!(!self.is_owner_on_blocklist() && self.writer.alive());
     }
 }
 
+/// The lab's writer stands in for a reader that owns the lock. Its writes are not checked, because
+/// librbd fails a write with EROFS in the moment in which the tool holds the lock.
 #[test]
 fn an_owner_that_still_answers_is_asked_for_the_lock_and_not_fenced() {
     let locked = LockedImage::new();
     let readers = vec![locked.watch.clone()];
-    // The owner takes the lock back at once, so the release may fail.
+    // The owner may take the lock back at once, so the release may fail.
     let result = locked.break_lock(&locked.lab.connection("admin"), None, readers, HANG);
     assert!(matches!(result, Ok(()) | Err(NotBroken::Failed(_))), "{result:?}");
-    locked.assert_owner_is_not_fenced();
+    assert!(!locked.is_owner_on_blocklist());
 }
 
 #[test]
