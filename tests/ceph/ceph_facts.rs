@@ -64,7 +64,7 @@ fn found(reading: ImageReading) -> ImageFacts {
     }
 }
 
-fn facts(lab: &Lab, spec: &Spec) -> ImageFacts {
+pub fn facts(lab: &Lab, spec: &Spec) -> ImageFacts {
     found(read(lab, spec))
 }
 

@@ -1,8 +1,8 @@
 //! Writes straight to an image's header that the OSD rejects. Later changes rely on each of them.
 
+use crate::ceph_facts::facts;
 use crate::common::permit::with_permit;
 use crate::common::{HANG, Lab};
-use crate::lock_break::facts_of;
 use rbd_preflight::change::image_meta_writer::ImageMetaWriter;
 use rbd_preflight::change::invalidate_map::UnusedImage;
 use rbd_preflight::change::map_options::write_map_options;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 fn new_image(lab: &Lab) -> (Target, ImageFacts) {
     let spec = lab.image("header", &[]);
-    let facts = facts_of(lab, &spec);
+    let facts = facts(lab, &spec);
     let (storage, fsid, rbd_arguments) = Default::default();
     (Target { storage, fsid, spec, id: Some(facts.id.clone()), rbd_arguments }, facts)
 }

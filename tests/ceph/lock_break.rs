@@ -1,25 +1,18 @@
 //! The last checks before a lock's owner is fenced. The owners here are alive, although the permit
 //! says that they are dead.
 
-use crate::ceph_facts::lock_break;
+use crate::ceph_facts::{facts, lock_break};
 use crate::common::permit::with_permit;
 use crate::common::{HANG, Lab, Writer, wait_until};
 use rbd_preflight::change::break_stale_lock::{NotBroken, break_stale_lock};
-use rbd_preflight::facts::ceph::image::{ImageFacts, ImageReading, LostClient};
+use rbd_preflight::facts::ceph::image::LostClient;
 use rbd_preflight::facts::pve::connection::Connection;
 use rbd_preflight::rbd::action::{Action, Change};
 use rbd_preflight::rbd::lock::{Locker, Watcher};
 use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::read::ceph::cluster::read_cluster;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-
-pub fn facts_of(lab: &Lab, image: &Spec) -> ImageFacts {
-    let read = read_cluster(&lab.connection("admin"), std::slice::from_ref(image), HANG);
-    let ImageReading::Found(facts) = read.take().unwrap().1.remove(0) else { panic!("{image}") };
-    *facts
-}
 
 /// A client that has an image open for writing, and does not take its lock.
 pub struct IdleClient(Child);
@@ -61,7 +54,7 @@ impl LockedImage {
         let lab = Lab::shared();
         let image = lab.image("locked", &[]);
         let writer = lab.writer(&image);
-        let facts = facts_of(&lab, &image);
+        let facts = facts(&lab, &image);
         let owner = facts.lock.take().unwrap().lockers.remove(0);
         Self { lab, image, writer, owner, watch: facts.watchers.take().unwrap().remove(0) }
     }
@@ -111,7 +104,7 @@ fn an_owner_that_still_answers_is_asked_for_the_lock_and_not_fenced() {
 fn an_owner_is_not_fenced_because_another_client_has_died() {
     let locked = LockedImage::new();
     let _other = IdleClient::start(&locked.lab, &locked.image);
-    let watchers = facts_of(&locked.lab, &locked.image).watchers.take().unwrap();
+    let watchers = facts(&locked.lab, &locked.image).watchers.take().unwrap();
     let lost = watchers.into_iter().find(|watch| *watch != locked.watch);
     let readers = vec![locked.watch.clone()];
     let result = locked.break_lock(&locked.lab.connection("admin"), lost, readers, HANG);

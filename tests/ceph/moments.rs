@@ -24,7 +24,7 @@ fn said(node: &Node) -> String {
     std::fs::read_to_string(node.path("/said")).unwrap()
 }
 
-fn set_quorum(node: &Node, quorate: bool) {
+pub fn set_quorum(node: &Node, quorate: bool) {
     let members = node.path("/etc/pve/.members");
     let text = std::fs::read_to_string(&members).unwrap();
     let (from, to) = if quorate { (0, 1) } else { (1, 0) };

@@ -1,9 +1,10 @@
 //! A search for a lock's owner must not pass for complete if it could have missed the owner's
 //! watch. `src/read/owner_search/tests.rs` shows that an incomplete one gets no owner fenced.
 
+use crate::ceph_facts::facts;
 use crate::common::node::{DEFAULT, Node, PATIENT, new_vmid};
 use crate::common::{HANG, Lab, executable, spec, succeed, unique};
-use crate::lock_break::{IdleClient, facts_of};
+use crate::lock_break::IdleClient;
 use crate::repair::{KERNEL_COOKIE, TWO_IMAGES};
 use rbd_preflight::base::reading::{Failure, Reading};
 use rbd_preflight::facts::survey::{OwnerLook, Survey};
@@ -35,7 +36,7 @@ impl LivingOwner {
         node.image(&other, DEFAULT);
         node.vm(vmid, &format!("scsi0: ceph-librbd:{disk}\n"));
         node.write("/etc/rbd-preflight/config.yaml", PATIENT);
-        let id = facts_of(&node.lab, &spec(&disk)).id;
+        let id = facts(&node.lab, &spec(&disk)).id;
         let mut python = Command::new("/usr/bin/python3");
         python.args(["-c", TWO_IMAGES, &node.lab.conf(), &id, &other, KERNEL_COOKIE]);
         python.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -193,7 +194,7 @@ fn search_of(lab: &Lab, image: &Spec) -> Search {
     Search {
         pools: Vec::new(),
         everywhere: false,
-        images: vec![(image.clone(), facts_of(lab, image).id)],
+        images: vec![(image.clone(), facts(lab, image).id)],
         known: [].into(),
         clients: Vec::new(),
         others: Duration::ZERO,
@@ -251,7 +252,7 @@ fn an_owner_that_has_renewed_its_lock_between_two_searches_is_not_taken_for_dead
     let image = lab.image("renewed", &[]);
     let dead_owner = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/dead_owner.py");
     succeed(Command::new("/usr/bin/python3").args([dead_owner, &lab.conf(), "qemu", &image.image]));
-    let owner = facts_of(&lab, &image).lock.take().unwrap().lockers.remove(0);
+    let owner = facts(&lab, &image).lock.take().unwrap().lockers.remove(0);
     let clients = vec![owner.client.strip_prefix("client.").unwrap().parse().unwrap()];
     let search = Search { clients, known: [image.clone()].into(), ..search_of(&lab, &image) };
     let header = format!("rbd_header.{}", search.images[0].1);

@@ -50,9 +50,7 @@ fn a_guest_that_cannot_be_looked_up_keeps_its_device() {
     let record = MapRecord { vmid: 600, ..begun_at(1000) };
     let map = OwnMap { root, file, name: String::new(), record, called_by_pve: false };
     assert!(!map.is_kept_active(), "there is no guest 600");
-    let nodes = map.root.path("/etc/pve/nodes");
-    std::fs::remove_dir_all(&nodes).unwrap();
-    std::os::unix::fs::symlink("nodes", nodes).unwrap();
+    make_unreadable(&map.root, "/etc/pve/nodes");
     assert!(map.is_kept_active());
 }
 

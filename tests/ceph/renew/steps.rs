@@ -3,6 +3,7 @@
 use super::{guest, node, run, starts, user};
 use crate::common::node::{Node, new_vmid};
 use crate::common::{HANG, Lab, executable, unique, wait_until};
+use crate::moments::set_quorum;
 use rbd_preflight::change::ceph_conf::{self, CONF};
 use rbd_preflight::change::steps::key_step::KeyStep;
 use rbd_preflight::facts::ceph::caps::Caps;
@@ -95,8 +96,7 @@ fn ceph_conf_is_not_written_by_a_node_that_lost_its_quorum_while_it_waited() {
         scope.spawn(|| assert_conf_stays(&node, HANG, "no quorum"));
         let journal = node.path("/var/lib/rbd-preflight/journal.jsonl");
         wait_until("the step has begun", HANG, || journal.exists());
-        let members = read(&node, "/etc/pve/.members");
-        node.write("/etc/pve/.members", &members.replace("\"quorate\": 1", "\"quorate\": 0"));
+        set_quorum(&node, false);
         drop(task);
     });
 }

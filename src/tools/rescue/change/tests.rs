@@ -14,6 +14,22 @@ use crate::testing::fake_qemu::FakeQemu;
 use crate::testing::own_process::in_own_process;
 use crate::testing::{AnyTarget, make_unreadable, permit_for, put};
 
+/// A rescue that holds the guest's lock, and those of these images.
+fn run_with(session: &GuestSession, images: Vec<RunLock>) -> RescueRun<'_> {
+    let _guest = GuestLock::take(&session.root, 516, WorkLength::Rescue).unwrap();
+    RescueRun { session, id: new_run_id(), images, _guest, tell: &|_| () }
+}
+
+fn scene_without_qemu(survey: Survey) -> RescueScene {
+    RescueScene {
+        survey,
+        machine: QemuBlockGraph::default(),
+        unasked: None,
+        earlier: Vec::new(),
+        invalidated: Vec::new(),
+    }
+}
+
 /// Why a rescue of a stopped guest does not make a step while it has locked the image `locked`.
 fn refusal(step: &RescueStep, locked: &str) -> String {
     let (_directory, root) = node("b");
@@ -21,20 +37,9 @@ fn refusal(step: &RescueStep, locked: &str) -> String {
     let session = GuestSession::with(&root, survey.guest.clone(), &Settings::default());
     let locked = action(locked, Change::Unmap { device: 0 }).target;
     let (names, holder) = (LockName::image(locked.identity()), LockHolder { pid: 1, vmid: None });
-    let run = RescueRun {
-        session: &session,
-        id: new_run_id(),
-        images: RunLock::acquire_all(&root, names, holder, Duration::ZERO).unwrap(),
-        _guest: GuestLock::take(&root, 516, WorkLength::Rescue).unwrap(),
-        tell: &|_| (),
-    };
-    let look = RescueScene {
-        survey,
-        machine: QemuBlockGraph::default(),
-        unasked: None,
-        earlier: Vec::new(),
-        invalidated: Vec::new(),
-    };
+    let run =
+        run_with(&session, RunLock::acquire_all(&root, names, holder, Duration::ZERO).unwrap());
+    let look = scene_without_qemu(survey);
     let refusal = run.make(step, &look).unwrap_err().to_string();
     assert_eq!(Journal::open(&root).read_all().unwrap().0.len(), 0, "{refusal}");
     refusal
@@ -65,13 +70,7 @@ fn the_lock_of_a_disks_image_covers_its_device_also_after_the_pool_was_renamed()
     .unwrap();
     let unmap = crate::diagnose::unmapping::unmap(&device);
     survey.node.kernel.mappings = Reading::Known(vec![device].into());
-    let look = RescueScene {
-        survey,
-        machine: QemuBlockGraph::default(),
-        unasked: None,
-        earlier: Vec::new(),
-        invalidated: Vec::new(),
-    };
+    let look = scene_without_qemu(survey);
     let turn = Turn { images: &images.unwrap(), step: &RescueStep::Resume, look: &look };
     assert!(turn.covers(&unmap));
     let is_locked = |key: &str| turn.has_disk(|disk| disk.disk.key == key);
@@ -109,13 +108,7 @@ impl Vm {
     }
 
     fn run(&self) -> RescueRun<'_> {
-        RescueRun {
-            session: &self.session,
-            id: new_run_id(),
-            images: Vec::new(),
-            _guest: GuestLock::take(&self.root, 516, WorkLength::Rescue).unwrap(),
-            tell: &|_| (),
-        }
+        run_with(&self.session, Vec::new())
     }
 
     /// Returns the scene from a moment at which the cluster could still be read.
