@@ -144,13 +144,24 @@ fn for_every_golden_case_it_agrees_with_mode_repair() {
     assert_eq!(kinds.len(), 5, "every kind of step has a case");
 }
 
-#[test]
-fn a_start_is_deferred_for_the_image_and_not_for_osds_that_accept_connections() {
-    let name = "osds-silent-since-they-restarted-under-noup-and-nodown";
+fn would_act_in(name: &str) -> WouldAct {
     let case = cases().into_iter().find(|case| case.name == name).unwrap();
     let survey = case.survey(&base());
     let policy = case.policy(&survey);
-    let state = disk_state(&WouldAct::of(survey, &policy, true).report);
+    WouldAct::of(survey, &policy, true)
+}
+
+#[test]
+fn more_time_might_help_with_silent_osds_but_not_with_a_paused_cluster() {
+    assert!(would_act_in("osds-silent").may_differ_with_more_time());
+    assert!(!would_act_in("cluster-paused").may_differ_with_more_time());
+    assert!(!would_act_in("image-missing").may_differ_with_more_time());
+}
+
+#[test]
+fn a_start_is_deferred_for_the_image_and_not_for_osds_that_accept_connections() {
+    let name = "osds-silent-since-they-restarted-under-noup-and-nodown";
+    let state = disk_state(&would_act_in(name).report);
     let DiskState::Away(reason) = state else { panic!("{state:?}") };
     assert!(reason.starts_with("the image does not answer"), "{reason}");
 }

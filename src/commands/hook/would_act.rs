@@ -63,7 +63,7 @@ pub fn tell_before_start(
             }
             add_to_start_note(&session.root, &survey, start.begun);
             let would_act = WouldAct::of(survey, &policy, service_runs(&session.root));
-            tell_step(&would_act, limit, since_boot() - begun);
+            tell_step(&would_act, since_boot() - begun);
         }
         Err(error) => tell_would_act_unknown(session.guest.vmid, &error_text(&error)),
     }
@@ -163,11 +163,11 @@ impl UncheckedStop {
     }
 }
 
-/// `limit` is that of the survey. One that ended long before it has not waited for Ceph in vain.
-fn tell_step(WouldAct { step, report }: &WouldAct, limit: Duration, took: Duration) {
+fn tell_step(would_act: &WouldAct, took: Duration) {
+    let WouldAct { step, report } = would_act;
     let title = text::title(&report.survey.guest);
     let mut would = format!("would have {}", in_words(step));
-    if report.survey.is_unanswered() && took > limit / 2 {
+    if would_act.may_differ_with_more_time() {
         would += ", unless Ceph had answered with more time";
     }
     let is_serious = |finding: &&Finding| finding.severity > Severity::Note;

@@ -15,6 +15,7 @@ use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::next_start::obstacles;
 use crate::plan::order::plan;
 use crate::rbd::action::{Action, Change};
+use crate::rbd::findings::Code;
 use crate::settings::policy::Policy;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,6 +50,11 @@ impl WouldAct {
             && service_runs
             && !policy.settings.late_start.is_zero();
         Self { step: first_step(&report, policy, can_defer), report }
+    }
+
+    /// Whether Ceph might still have answered. A paused cluster does not, however long we wait.
+    pub fn may_differ_with_more_time(&self) -> bool {
+        self.report.survey.is_unanswered() && self.report.finding(Code::ClusterPaused).is_none()
     }
 }
 
