@@ -267,6 +267,7 @@ pub fn json(storages: &[StorageKeys]) -> Value {
 
 /// `{"schema": 1, "storage": …, "state": …, "steps": [...]}`.
 pub fn steps_json(
+    storage: &str,
     state: &str,
     run: Option<&str>,
     steps: &[KeyStep],
@@ -275,7 +276,7 @@ pub fn steps_json(
     let step = |step: &KeyStep| json!({ "text": step.describe(), "command": command(step) });
     json!({
         "schema": SCHEMA,
-        "storage": steps.first().map(KeyStep::storage),
+        "storage": storage,
         "state": state,
         "run": run,
         "steps": steps.iter().map(step).collect::<Vec<_>>(),

@@ -42,9 +42,7 @@ pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     if steps.is_empty() {
         if options.manner.json {
             let state = if options.manner.dry_run { "planned" } else { "done" };
-            let mut report = steps_json(state, None, &[], KeyStep::describe);
-            report["storage"] = id.as_str().into();
-            outln!("{}", printed(&report));
+            outln!("{}", printed(&steps_json(id, state, None, &[], KeyStep::describe)));
         } else {
             outln!("nothing to repair: QEMU finds the key that {id} has");
         }

@@ -39,11 +39,12 @@ impl PlannedKeySteps<'_> {
     /// Shows the steps, asks for confirmation and runs them. Returns the run's ID, or `None` with
     /// `--dry-run` or `--json`, where the caller must print nothing more.
     pub fn carry_out(&self, manner: &ChangeOptions) -> Result<Option<RunId>> {
+        let id = &self.storage.section.id;
         let route = ClusterRoute::for_keys(self.administrator, Some(&self.storage.own));
         let command = |step: &KeyStep| step.command(route);
         if manner.dry_run {
             if manner.json {
-                outln!("{}", printed(&steps_json("planned", None, &self.steps, command)));
+                outln!("{}", printed(&steps_json(id, "planned", None, &self.steps, command)));
             } else {
                 out!("{}", own_script(&self.source, self.steps.iter().map(KeyStep::describe)));
             }
@@ -69,7 +70,7 @@ impl PlannedKeySteps<'_> {
             }
         }
         if manner.json {
-            outln!("{}", printed(&steps_json("done", Some(&run.0), &self.steps, command)));
+            outln!("{}", printed(&steps_json(id, "done", Some(&run.0), &self.steps, command)));
             return Ok(None);
         }
         outln!();
