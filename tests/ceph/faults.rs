@@ -5,7 +5,7 @@
 
 use crate::common::fault::{Fault, Spoiled};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::{HANG, executable, wait_until};
+use crate::common::{HANG, wait_until};
 use serde_json::{Value, json};
 use std::process::Stdio;
 use std::sync::Mutex;
@@ -359,25 +359,4 @@ fn an_rbd_that_cannot_run_is_not_said_to_have_an_expired_key() {
         let said = ran.stdout + &ran.stderr;
         assert!(said.contains("exit code 127") && !said.contains("expired"), "{said}");
     }
-}
-
-#[test]
-fn another_node_restores_the_features_that_this_one_could_not_turn_on_again() {
-    let features = "layering,exclusive-lock,object-map,fast-diff";
-    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", features);
-    let qm = "#!/bin/sh\necho 'kvm: -drive file=rbd:rbd/a,id=drive-scsi0: error opening'\n\
-        echo 'start failed: QEMU exited with code 1' >&2\nexit 255\n";
-    executable(&node.path("/bin/qm"), qm);
-    let rbd =
-        "#!/bin/sh\ncase $* in *'feature enable'*) exit 5 ;; esac\nexec /usr/bin/rbd \"$@\"\n";
-    executable(&node.path("/bin/rbd"), rbd);
-    let ran = node.run(["start", &vmid.to_string(), "--yes", "--tries", "2"]);
-    assert_eq!(node.features(&spec), ["layering"], "{ran:?}");
-    // Without this field, the node would go by its journal, which misses what other nodes do.
-    assert_eq!(node.journal()[0]["puts_back"][0], "exclusive-lock");
-
-    let other = Node::new();
-    other.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
-    let ran = other.run(["repair", &vmid.to_string(), "--yes"]);
-    assert_eq!(other.features(&spec).join(","), features, "{ran:?}");
 }

@@ -101,6 +101,9 @@ fn no_start_follows_while_features_cannot_be_put_back() {
     assert_eq!(ran.code, 3, "{ran:#?}");
     assert!(ran.stdout.contains("could not be put back"), "{ran:#?}");
     assert!(!node.path(&format!("/var/run/qemu-server/{vmid}.pid")).exists(), "{ran:#?}");
+    assert_eq!(node.features(&spec), ["layering", "deep-flatten"], "{ran:#?}");
+    // Without this field, the node would go by its journal, which misses what other nodes do.
+    assert_eq!(node.journal()[0]["puts_back"][0], "exclusive-lock");
     let other = moved(&node, vmid);
     let report = other.run(["check", &vmid.to_string()]).stdout;
     assert!(
