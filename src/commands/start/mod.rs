@@ -13,6 +13,7 @@
 //! | the guest runs | `Running` | 0 |
 //! | a check or the hook finds what no allowed repair cures | `Blocked` | 3, or 4 if unsafe |
 //! | HA gives up, and the next try's check finds its state `error` | `Blocked` | 3 |
+//! | HA gives up on another node, where the guest may run, and refuses new tries | `GaveUp` | 3 |
 //! | a start fails for lack of a repair that `mode: report` forbids | `GaveUp` | 3 |
 //! | another try would not help, or somebody has stopped the guest | `GaveUp` | 3 |
 //! | the time runs out while a check waits for a reason to pass | `Blocked` | 3, or 4 if unsafe |

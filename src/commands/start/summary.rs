@@ -158,9 +158,10 @@ fn way_out_of_error(session: &GuestSession) -> Option<String> {
     }
 }
 
-/// Prefers the error of a failed start, because a check after it only finds HA's state.
+/// Prefers the error of a start from before HA gave up, because later tries only meet HA's state.
 fn why_ha_gave_up(tries: &[Try]) -> String {
-    if let Some(why) = latest_failure(tries) {
+    let before = tries.iter().take_while(|it| it.report.finding(Code::HaError).is_none()).count();
+    if let Some(why) = latest_failure(&tries[..before]).or_else(|| latest_failure(tries)) {
         return why;
     }
     match blocking_report(tries) {

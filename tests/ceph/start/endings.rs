@@ -1,9 +1,10 @@
 //! The last lines and the exit code of `start`, for each way in which it can end.
 
 use super::{JOURNALED, fails, in_shell, stop};
-use crate::common::executable;
 use crate::common::node::{DEFAULT, Node, Ran};
+use crate::common::{HANG, executable, wait_until};
 use serde_json::Value;
+use std::fs;
 
 const SETTINGS: &str = "/etc/pve/rbd-preflight.yaml";
 const TOO_LARGE: &str = "MAX 2 vcpus allowed per VM on this node";
@@ -116,6 +117,35 @@ fn ha_gives_up_because_the_mode_forbids_a_repair() {
     let [why, allow, way_out] = summary(&ran.stdout)[..] else { panic!("{ran:?}") };
     assert_eq!((ran.code, why, allow), (3, MAP_FAILS, allow_and_run("repair", vmid).as_str()));
     assert!(way_out.starts_with("HA now has it in the state `error`"), "{ran:?}");
+}
+
+/// Ceph still lists the client of the QEMU that has failed on the other node. From here the guest
+/// may be running, so `start` asks HA again, and HA refuses.
+#[test]
+fn ha_gives_up_after_it_has_moved_the_guest() {
+    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    give_to_ha(&node, vmid, "stopped");
+    fails(&node, vmid, 99, "", TOO_LARGE);
+    let qm = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes/qm");
+    let script = format!(
+        "#!/bin/sh\n{qm} \"$@\"\ncd \"$RBD_PREFLIGHT_ROOT\"\ntouch failed\n\
+            while [ -e failed ]; do sleep 0.1; done\nexit 255\n"
+    );
+    executable(&node.path("/tools/qm"), &script);
+    let config = |name: &str| node.path(&format!("/etc/pve/nodes/{name}/qemu-server/{vmid}.conf"));
+    let ran = std::thread::scope(|scope| {
+        let starting = scope.spawn(|| start(&node, vmid, "--yes"));
+        wait_until("HA's start has failed", HANG, || node.path("/failed").exists());
+        let _client = node.lab.writer(&spec);
+        fs::create_dir_all(config("pve2").parent().unwrap()).unwrap();
+        fs::rename(config("pve1"), config("pve2")).unwrap();
+        fs::remove_file(node.path("/failed")).unwrap();
+        starting.join().unwrap()
+    });
+    assert!(ran.stdout.contains("must be disabled and fixed first"), "{ran:?}");
+    let [why, way_out] = summary(&ran.stdout)[..] else { panic!("{ran:?}") };
+    assert_eq!((ran.code, why), (3, TOO_LARGE));
+    assert!(way_out.contains(&format!("`rbd-preflight check {vmid}` on node pve2")), "{ran:?}");
 }
 
 #[test]
