@@ -47,6 +47,16 @@ fn check_once_stopped(node: &Node, vmid: u32) -> Value {
     report
 }
 
+/// Asserts that the guest is ready at once, and that all warnings go away. Ceph's health is seconds
+/// behind the OSDs. It may also call a group that has only just moved "stuck inactive".
+fn assert_recovers(node: &Node, vmid: u32) {
+    wait_until("no warning is left", HANG, || {
+        let report = node.check(vmid);
+        assert_eq!(report["verdict"], "ready", "{report:#}");
+        alarms(&report).is_empty()
+    });
+}
+
 /// No data is lost, and no OSD has to be brought back.
 #[test]
 fn a_pool_whose_rule_finds_too_few_osds_is_named_with_what_it_lacks() {
@@ -61,14 +71,14 @@ fn a_pool_whose_rule_finds_too_few_osds_is_named_with_what_it_lacks() {
     set_class("ssd");
     ceph("osd crush rule create-replicated fast default host ssd");
     ceph("osd pool set rbd crush_rule fast");
-    node.assert_healthy(vmid);
+    assert_recovers(&node, vmid);
     set_class("nvme");
     let (summary, detail) =
         why_stopped(&check_once_stopped(&node, vmid), "placement-groups-inactive");
     assert!(summary.contains("pool rbd finds no OSD of class ssd"), "{summary}");
     assert!(detail.contains("has no OSD"), "{detail}");
     set_class("ssd");
-    node.assert_healthy(vmid);
+    assert_recovers(&node, vmid);
 
     // All OSDs are on one host, as on a single node, and a new pool has Proxmox VE's usual rule.
     for osd in ["osd.1", "osd.2"] {
@@ -87,7 +97,7 @@ fn a_pool_whose_rule_finds_too_few_osds_is_named_with_what_it_lacks() {
         assert_eq!(ran.code, 0, "{ran:?}");
     }
     node.image(&format!("vms/vm-{vmid}-disk-0"), DEFAULT);
-    node.assert_healthy(vmid);
+    assert_recovers(&node, vmid);
 }
 
 #[test]
@@ -117,7 +127,7 @@ fn an_image_that_waits_for_one_osd_says_for_which() {
     assert!(summary.contains(&expected), "{summary}");
     let command = finding(&report, "osds-silent")["remedy"]["commands"][0].as_str().unwrap();
     assert_eq!(paste(&node, command).code, 0, "the others have the data too: {command}");
-    node.assert_healthy(vmid);
+    assert_recovers(&node, vmid);
 
     // Data that was written while two hosts were down exists only on the third, which then goes
     // down.
