@@ -128,6 +128,8 @@ fn start_knows_when_to_stop() {
 fn start_after_a_node_crash() {
     on_the_kernel(|kernel| {
         let (node, lost) = (kernel.node(1), kernel.node(2));
+        // The search for the owner runs `rados` for other images, which is slow in emulation.
+        kernel.hide_earlier_images();
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
         assert_eq!(lost.pve_start(&disks), [0]);
         lost.writer(&disks[0], "live");

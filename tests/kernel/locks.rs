@@ -11,6 +11,8 @@ use std::time::Duration;
 fn a_crashed_node_left_its_lock() {
     on_the_kernel(|kernel| {
         let (node, lost) = (kernel.node(1), kernel.node(2));
+        // The search for the owner runs `rados` for other images, which is slow in emulation.
+        kernel.hide_earlier_images();
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
         node.assert_healthy(vmid);
         assert_eq!(lost.pve_start(&disks), [0]);
