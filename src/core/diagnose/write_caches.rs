@@ -1,10 +1,10 @@
 //! Decides whether a cache between a guest and the OSDs forbids resuming it. `rescue` and
 //! `watch --resume` obey this rule; `check`, `doctor` and `attach` ask it for their advice. Pure.
 //!
-//! A cache acknowledges a write before the OSDs have it. If that write fails later, only the next
-//! flush reports it. QEMU repeats only the flush, which then succeeds without the data. Nothing
-//! shows afterwards whether that has happened, or on which disk: QEMU does not count such a flush
-//! as failed.
+//! A cache acknowledges a write before the OSDs have it. If that write fails later, at best a flush
+//! reports it. QEMU repeats only the flush, which then succeeds without the data. Nothing shows
+//! afterwards whether that has happened, or on which disk: QEMU does not count such a flush as
+//! failed.
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::image::LibrbdCache;

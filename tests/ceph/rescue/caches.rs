@@ -4,10 +4,13 @@ use super::{Guest, forms};
 use crate::advice::{line_within, paste};
 use crate::common::guest::{Started, USUAL};
 use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
-use crate::common::{HANG, Lab, wait_until};
+use crate::common::{HANG, Lab, succeed, wait_until};
 use crate::watch::Watcher;
 use serde_json::{Value, json};
+use std::process::Command;
 use std::time::Duration;
+
+const LATE_FLUSH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/late_flush.py");
 
 const SAVED: &str = "saved";
 const REFUSED: &str = "refused";
@@ -64,6 +67,9 @@ fn node_on(lab: &Lab, fault: Fault) -> Node {
 
 /// Cuts the guests off first, so that their last writes never reach an OSD, and returns once the
 /// fault has paused them all and the cluster serves again.
+///
+/// A guest with a cache must already wait for its flush when its writes fail. Otherwise it can lose
+/// records before the tool has run: see `librbds_cache_confirms_a_flush_after_it_has_lost_a_write`.
 fn cause(lab: &Lab, guests: &[Guest], fault: Fault) {
     let watchers = |image: &String| lab.rbd_json(&["status", image])["watchers"].clone();
     let images = || guests.iter().flat_map(|guest| [&guest.images[0], &guest.efi]);
@@ -71,12 +77,15 @@ fn cause(lab: &Lab, guests: &[Guest], fault: Fault) {
     guests.iter().for_each(|guest| drop(guest.ask("cont", json!({}))));
     guests.iter().for_each(Guest::writes_on);
     lab.ceph(&["osd", "set", "pause"]);
+    // The guests learn of the pause from the OSD. Until then, a slow OSD would look the same.
+    lab.ceph(&["tell", "osd.0", "get_latest_osdmap"]);
     let flushed = || guests.iter().map(Guest::flushed).collect::<Vec<_>>();
     wait_until("the guests to wait for the cluster", HANG, || {
         let before = flushed();
         std::thread::sleep(Duration::from_secs(1));
         before == flushed()
     });
+    println!("flushed before the fault: {:?}", flushed());
     let are_paused = || guests.iter().all(|guest| guest.status() == "io-error");
     match fault {
         Fault::Fence => clients.iter().for_each(|client| {
@@ -84,8 +93,10 @@ fn cause(lab: &Lab, guests: &[Guest], fault: Fault) {
         }),
         Fault::Timeout => wait_until("the requests to time out", HANG, are_paused),
     }
+    println!("flushed before the cluster serves again: {:?}", flushed());
     lab.ceph(&["osd", "unset", "pause"]);
     wait_until("the guests to be paused", HANG, are_paused);
+    println!("flushed before the tool runs: {:?}", flushed());
     if fault == Fault::Timeout {
         for image in guests.iter().flat_map(|guest| guest.images.iter().chain([&guest.efi])) {
             wait_until("the client to watch again", HANG, || watchers(image) != json!([]));
@@ -167,6 +178,22 @@ fn after_a_fence_a_guest_is_refused_or_loses_no_record() {
 #[test]
 fn after_a_timeout_a_guest_is_refused_or_loses_no_record() {
     play(Fault::Timeout);
+}
+
+/// This is why docs/rescue.md promises nothing for the last flushes of a guest with a cache.
+#[test]
+fn librbds_cache_confirms_a_flush_after_it_has_lost_a_write() {
+    // The watch must outlast the pause, because a client that renews it may flush by itself.
+    let node = Node::on(Lab::own(&["--watch-timeout", "300"]));
+    for has_cache in [true, false] {
+        let image = format!("rbd/vm-{}-disk-0", new_vmid());
+        node.image(&image, DEFAULT);
+        set(&node, "image", &image, &format!("rbd_cache {has_cache}"));
+        let mut python = Command::new("/usr/bin/python3");
+        let printed = succeed(python.args([LATE_FLUSH, &node.lab.conf(), &image]));
+        let seen: Value = serde_json::from_str(&printed).unwrap();
+        assert_eq!(seen, json!({ "confirmed": has_cache, "stored": false }));
+    }
 }
 
 /// The guest without a cache shows that the watcher would have resumed the other one by then.
@@ -278,12 +305,12 @@ fn doctor_and_attach_warn_of_a_cache_at_each_level() {
 fn a_cache_is_named_in_advance_and_counts_until_the_guest_is_restarted() {
     let prepare = |node: &Node, image: &str| set(node, "image", image, "rbd_cache true");
     let how = Started { form: form(), ..USUAL };
-    let guest = Guest::start_prepared(Node::new(), "ceph-librbd", 1, how, prepare);
+    let guest = Guest::start_prepared(Node::on(Lab::own(&[])), "ceph-librbd", 1, how, prepare);
     let (node, vmid) = (&guest.node, guest.vmid);
     assert_warned(node, vmid, "warn", "its image has");
     node.lab.rbd(&["config", "image", "remove", &guest.images[0], "rbd_cache"]);
     assert_warned(node, vmid, "warn", "a cache of librbd was on earlier");
-    guest.fence_until_paused();
+    cause(&node.lab, std::slice::from_ref(&guest), Fault::Fence);
     guest.assert_refused("was on earlier");
     guest.shut_down();
     guest.assert_records();
