@@ -28,6 +28,8 @@ def succeeds(request: rbd.Completion) -> bool:
 
 
 def main() -> None:
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
     conf, spec = sys.argv[1:]
     pool, name = spec.split("/")
     cluster = rados.Rados(conffile=conf, rados_id="admin", conf={"rados_osd_op_timeout": "10"})
