@@ -1,9 +1,12 @@
 //! Brief outages before a start: of the quorum, of /etc/pve, or of Ceph. The hook must not refuse a
 //! start that would succeed without it, or that a repair could save.
 
+use crate::common::link::wrapped;
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{HANG, Lab, wait_until};
-use std::process::{Child, Stdio};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 fn hook_begins(node: &Node, vmid: u32) -> Child {
@@ -47,24 +50,90 @@ fn a_repair_waits_for_quorum_that_is_away_for_a_moment() {
     assert!(!node.features(&spec).contains(&"journaling".to_owned()), "{}", said(&node));
 }
 
+/// Empties /etc/pve for as long as `meanwhile` runs, as a restart of `pve-cluster` does.
+fn without_etc_pve<T>(node: &Node, meanwhile: impl FnOnce() -> T) -> T {
+    let (mounted, away) = (node.path("/etc/pve"), node.path("/etc/pve-away"));
+    std::fs::rename(&mounted, &away).unwrap();
+    std::fs::create_dir(&mounted).unwrap();
+    let result = meanwhile();
+    // This replaces the empty directory in one step.
+    std::fs::rename(&away, &mounted).unwrap();
+    result
+}
+
 /// `pve-cluster` restarts while a client on another node writes to the disk.
 #[test]
 fn an_empty_etc_pve_hides_no_second_writer() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
     node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 2\n");
     let writer = node.lab.writer(&spec);
-    let (mounted, away) = (node.path("/etc/pve"), node.path("/etc/pve-away"));
-    std::fs::rename(&mounted, &away).unwrap();
-    std::fs::create_dir(&mounted).unwrap();
-    let mut hook = hook_begins(&node, vmid);
-    // A restart takes at least this long. A hook that is slower than this to begin finds /etc/pve
-    // back in place.
-    std::thread::sleep(Duration::from_secs(2));
-    assert!(hook.try_wait().unwrap().is_none(), "it did not wait: {}", said(&node));
-    std::fs::remove_dir(&mounted).unwrap();
-    std::fs::rename(&away, &mounted).unwrap();
+    let mut hook = without_etc_pve(&node, || {
+        let mut hook = hook_begins(&node, vmid);
+        // A restart takes at least this long. A hook that is slower than this to begin finds
+        // /etc/pve back in place.
+        std::thread::sleep(Duration::from_secs(2));
+        assert!(hook.try_wait().unwrap().is_none(), "it did not wait: {}", said(&node));
+        hook
+    });
     assert_eq!(hook.wait().unwrap().code(), Some(4), "{}", said(&node));
     assert!(writer.alive());
+}
+
+/// Runs the hook, and restarts `pve-cluster` right after the hook's first access to `file`. The
+/// restart lasts until the hook waits for it, or has ended. Returns the hook's exit code.
+fn hook_with_restart_after(node: &Node, vmid: u32, file: &str) -> Option<i32> {
+    let trace = node.path("/trace");
+    let mut strace = Command::new("strace");
+    // With `-D`, the child is the hook itself.
+    strace.args(["-D", "-e", "trace=%file", "-e", "inject=%file:signal=STOP:when=1"]);
+    strace.arg("-P").arg(node.path(file)).arg("-o").arg(&trace);
+    let mut command = wrapped(strace, &node.command(["hook", &vmid.to_string(), "pre-start"]));
+    command.env("RBD_PREFLIGHT_LOG", "info");
+    command.stderr(std::fs::File::create(node.path("/said")).unwrap()).stdout(Stdio::null());
+    let mut hook = command.spawn().unwrap();
+    wait_until("it has come to the file", HANG, || {
+        std::fs::read_to_string(&trace).is_ok_and(|trace| trace.contains("stopped by SIGSTOP"))
+    });
+    let pid = Pid::from_raw(hook.id().try_into().unwrap());
+    // strace counts each kind of call for itself, and so may stop the hook again.
+    let has_ended = |hook: &mut Child| {
+        let has_ended = hook.try_wait().unwrap().is_some();
+        if !has_ended {
+            kill(pid, Signal::SIGCONT).unwrap();
+        }
+        has_ended
+    };
+    without_etc_pve(node, || {
+        wait_until("it waits for /etc/pve", HANG, || {
+            has_ended(&mut hook) || said(node).contains("waiting up to 15 s for /etc/pve")
+        });
+    });
+    wait_until("it ends", HANG, || has_ended(&mut hook));
+    hook.wait().unwrap().code()
+}
+
+/// The survey has read the guests' configs, and finds neither ceph.conf nor a keyring after that.
+#[test]
+fn a_restart_of_pve_cluster_during_the_survey_hides_no_second_writer() {
+    let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 2\n");
+    let writer = node.lab.writer(&spec);
+    // Only the survey reads the configs of other guests.
+    let neighbour = new_vmid();
+    node.vm(neighbour, "name: neighbour\n");
+    let config = format!("/etc/pve/nodes/pve1/qemu-server/{neighbour}.conf");
+    assert_eq!(hook_with_restart_after(&node, vmid, &config), Some(4), "{}", said(&node));
+    assert!(said(&node).contains("in-use-elsewhere"), "{}", said(&node));
+    assert!(writer.alive());
+}
+
+/// The survey has seen the keyring, but librados finds no ceph.conf.
+#[test]
+fn a_restart_of_pve_cluster_during_the_survey_keeps_no_healthy_guest_down() {
+    let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    let keyring = "/etc/pve/priv/ceph/ceph-librbd.keyring";
+    assert_eq!(hook_with_restart_after(&node, vmid, keyring), Some(0), "{}", said(&node));
+    assert!(said(&node).contains("the check ends as ready"), "{}", said(&node));
 }
 
 /// A node lost power and came back at once, so its client from before the reboot still watches the

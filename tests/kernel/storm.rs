@@ -159,6 +159,8 @@ impl<'a> Guest<'a> {
         match self.runs_as {
             RunsAs::Vm(_) => {
                 let hook = self.node.hook(self.vmid);
+                // This is shown if the test fails, also where the hook has let the start go on.
+                println!("the hook of guest {}:\n{}", self.vmid, hook.stderr);
                 let maps =
                     if hook.code == 0 { self.node.pve_start(&self.disks) } else { Vec::new() };
                 if maps != [0] {

@@ -178,7 +178,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             self.connect_timeout = self.connect_timeout.max(self.policy.settings.check_deadline);
         }
         let begun = world.now();
-        let mut report = self.check(Some(begun), None)?;
+        let mut report = self.check(None)?;
         let mut checks = 1;
         let mut current_wait = None;
         loop {
@@ -194,24 +194,19 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 self.deadlines.ceph_has_answered(world.now());
             }
             current_wait = Some(wait);
-            report = self.check(None, Some(report))?;
+            report = self.check(Some(report))?;
             checks += 1;
         }
     }
 
     /// Makes one check: surveys, diagnoses, plans and changes, until nothing is left to change.
     ///
-    /// `first_check_began` is set only for the run's first check. `last_report` is the result of
-    /// the previous check, which still counts if a survey fails.
-    fn check(
-        &mut self,
-        first_check_began: Option<Duration>,
-        mut last_report: Option<GuestReport>,
-    ) -> Result<GuestReport> {
+    /// `last_report` is the result of the previous check, which still counts if a survey fails.
+    fn check(&mut self, mut last_report: Option<GuestReport>) -> Result<GuestReport> {
         let policy = self.policy;
         let mut check = CheckProgress::default();
         loop {
-            let survey = match self.survey(first_check_began) {
+            let survey = match self.survey() {
                 Ok(survey) => Survey { history: check.changes.clone(), ..survey },
                 Err(error) => return self.keep_refusal(last_report, error),
             };
@@ -241,9 +236,9 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Makes the changes that `source` asks for, once. Returns a new survey and their results.
     pub fn apply(&mut self, source: &dyn ChangeSource) -> Result<(Survey, Vec<ActionReport>)> {
         self.prepare_node();
-        let planned = source.wanted(&self.survey(None)?);
+        let planned = source.wanted(&self.survey()?);
         let changes = self.make(&planned, source);
-        Ok((self.survey(None)?, changes))
+        Ok((self.survey()?, changes))
     }
 
     /// Makes those of the `planned` changes that `source` still asks for after a fresh survey.
@@ -274,20 +269,24 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Surveys the guest. In its first check, the hook retries while /etc/pve is unreadable.
-    fn survey(&mut self, first_check_began: Option<Duration>) -> Result<Survey> {
-        let retry_until = match first_check_began {
-            Some(began) if self.policy.trigger == Trigger::BeforeStart => began + PMXCFS_WAIT,
-            _ => Duration::ZERO,
-        };
-        loop {
-            let result = self.survey_once();
+    /// Surveys the guest. If that fails, the hook retries, since `pve-cluster` may be restarting.
+    fn survey(&mut self) -> Result<Survey> {
+        let mut result = self.survey_once();
+        let Err(error) = &result else { return result };
+        if self.policy.trigger != Trigger::BeforeStart {
+            return result;
+        }
+        log::info!("waiting up to {} s for /etc/pve: {}", PMXCFS_WAIT.as_secs(), error_text(error));
+        let end = self.world.now() + PMXCFS_WAIT;
+        while result.is_err() {
             let now = self.world.now();
-            if result.is_ok() || now >= retry_until || now + FIRST_PAUSE >= self.deadlines.ceph {
-                return result;
+            if now >= end || now + FIRST_PAUSE >= self.deadlines.ceph {
+                break;
             }
             self.world.sleep(FIRST_PAUSE);
+            result = self.survey_once();
         }
+        result
     }
 
     fn survey_once(&mut self) -> Result<Survey> {

@@ -33,7 +33,7 @@ use crate::read::{
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use crate::sys::time;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 
 /// Options for surveying several guests.
@@ -148,6 +148,9 @@ fn gather(
     // This also needs the holders of the mappings.
     watchers::add_watcher_facts(root, &image_users, &mut surveys, limit);
     qemu::add_qemu_facts(root, &mut surveys, limit);
+    // If `pve-cluster` has begun to restart meanwhile, ceph.conf and the keyrings have seemed to be
+    // missing. That says nothing about the guests, so the survey fails like one that begins now.
+    ensure!(root.has_pmxcfs(), root.pmxcfs_is_away());
     Ok((surveys, pools, fsids))
 }
 

@@ -80,7 +80,7 @@ fn no_change_is_begun_while_the_process_ends_or_after_the_time_for_changes() {
     late.sleep(policy.settings.deadline - seconds(1));
     for world in [ending, late] {
         let mut run = world.new_run(&policy);
-        run.check(None, None).unwrap();
+        run.check(None).unwrap();
         assert_eq!(run.make(&[action("a", MAP)], &RepairFindings(&policy)), []);
         assert_eq!(world.calls.take(), [Call::Survey]);
     }

@@ -129,7 +129,7 @@ fn a_start_does_not_wait_for_a_repair_that_the_settings_forbid() {
 fn a_wait_begins_anew_for_another_cause_and_after_a_change_that_may_have_left_a_watcher() {
     let (world, policy) = (Scripted::always(watched()), before_start());
     let mut run = world.new_run(&policy);
-    let report = run.check(None, None).unwrap();
+    let report = run.check(None).unwrap();
     world.sleep(policy.settings.watcher_grace);
     let waits_on = |reason, change, result| {
         let actions = vec![ActionReport::new(action("a", change), result)];
