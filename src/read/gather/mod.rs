@@ -150,6 +150,7 @@ fn gather(
     qemu::add_qemu_facts(root, &mut surveys, limit);
     // If `pve-cluster` has begun to restart meanwhile, ceph.conf and the keyrings have seemed to be
     // missing. That says nothing about the guests, so the survey fails like one that begins now.
+    // A restart that is already over is not noticed, but a survey without a connection is brief.
     ensure!(root.has_pmxcfs(), root.pmxcfs_is_away());
     Ok((surveys, pools, fsids))
 }
