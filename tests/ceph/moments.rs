@@ -136,6 +136,22 @@ fn a_restart_of_pve_cluster_during_the_survey_keeps_no_healthy_guest_down() {
     assert!(said(&node).contains("the check ends as ready"), "{}", said(&node));
 }
 
+/// Without its keyring, the storage's connection is not known, and Ceph is not even asked.
+#[test]
+fn a_second_writer_is_not_forgotten_when_the_keyring_cannot_be_looked_for_any_more() {
+    let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 10\n");
+    let writer = node.lab.writer(&spec);
+    let mut hook = hook_begins(&node, vmid);
+    wait_until("it waits", HANG, || said(&node).contains("checking again for"));
+    // A link to itself takes the keyring's place in one step.
+    let link = node.path("/etc/pve/priv/ceph/link");
+    std::os::unix::fs::symlink("ceph-krbd.keyring", &link).unwrap();
+    std::fs::rename(link, node.path("/etc/pve/priv/ceph/ceph-krbd.keyring")).unwrap();
+    assert_eq!(hook.wait().unwrap().code(), Some(4), "{}", said(&node));
+    assert!(writer.alive());
+}
+
 /// A node lost power and came back at once, so its client from before the reboot still watches the
 /// disk for some seconds. By the time that watch should have expired, Ceph does not answer.
 #[test]

@@ -73,6 +73,12 @@ pub(super) fn ask_ceph(
         }
     }
 
+    // The images there count as unread, so that what an earlier check has found still stands.
+    for disk in disks.iter_mut().filter(|disk| disk.spec().is_some()) {
+        let Some(storage) = storages.get(&disk.disk.storage) else { continue };
+        disk.reading = clusters[storage.cluster].failure().cloned().map(ImageReading::Unknown);
+    }
+
     // The other clusters follow, one for each shared connection.
     let shared = share(&connections);
     for (index, connection) in connections.into_iter().enumerate() {
