@@ -150,7 +150,10 @@ fn gather(
     qemu::add_qemu_facts(root, &mut surveys, limit);
     // If `pve-cluster` has begun to restart meanwhile, ceph.conf and the keyrings have seemed to be
     // missing. That says nothing about the guests, so the survey fails like one that begins now.
-    // A restart that is already over is not noticed, but a survey without a connection is brief.
+    // This check comes last, because the later readings look into /etc/pve too.
+    //
+    // A restart that is already over is not noticed. A survey that reaches no cluster is too brief
+    // for that, but a second, slow cluster can keep it going (see "Limits" in docs/usage.md).
     ensure!(root.has_pmxcfs(), root.pmxcfs_is_away());
     Ok((surveys, pools, fsids))
 }
