@@ -3,6 +3,7 @@
 use crate::base::reading::{Reading, error_text};
 use crate::change::permitted::run_for_outcome;
 use crate::diagnose::safety::HARMLESS_LOCKS;
+use crate::facts::outage::Outage;
 use crate::facts::pve::config_lock;
 use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::our_snippet::ours;
@@ -23,6 +24,7 @@ use crate::read::{exclusive_open, krbd};
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use crate::settings::{Problem, Settings};
+use crate::sys::pmxcfs::OutageCheck;
 use crate::sys::process::{Outcome, Status};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -102,13 +104,30 @@ impl GuestSession {
         hookscript_refusal(&self.root, &storages, self.guest.hookscript.as_deref()?)
     }
 
-    /// Reads the guest and all its images, in at most `limit`.
+    /// Reads the guest and all its images, in at most `limit`. It does not wait for /etc/pve, but
+    /// reads again after an outage that is over.
     pub fn survey_within(&self, limit: Duration) -> Result<Survey> {
-        self.take_survey(None, limit, self.policy.settings.connect_timeout)
+        let end = since_boot().saturating_add(limit);
+        let patience = self.policy.settings.connect_timeout;
+        match self.take_survey(None, limit, patience) {
+            Err(error) if Outage::is_over(&error) => {
+                self.take_survey(None, end.saturating_sub(since_boot()), patience)
+            }
+            result => result,
+        }
     }
 
     /// Reads the guest again, but not its images; `None` if its config has changed.
     pub fn resurvey_node(&self, seen: &Survey) -> Result<Option<Survey>> {
+        let check = OutageCheck::begin_if_mounted(&self.root)?;
+        let result = self.read_node_again(seen);
+        match check.end() {
+            Ok(()) => result,
+            Err(outage) => Err(outage.during(result.ok().flatten()).into()),
+        }
+    }
+
+    fn read_node_again(&self, seen: &Survey) -> Result<Option<Survey>> {
         let survey = resurvey_node(&self.root, seen, self.policy.start, self.pinned.as_ref())?;
         let Some(mut survey) = survey else { return Ok(None) };
         // The images were read while these tasks ran.
@@ -125,6 +144,20 @@ impl GuestSession {
 
     /// Each cluster has `patience` to answer, which is `connect_timeout` or more.
     fn take_survey(
+        &self,
+        only: Option<&Spec>,
+        limit: Duration,
+        patience: Duration,
+    ) -> Result<Survey> {
+        let check = OutageCheck::begin_if_mounted(&self.root)?;
+        let result = self.read_guest_and_images(only, limit, patience);
+        match check.end() {
+            Ok(()) => result,
+            Err(outage) => Err(outage.during(result.ok()).into()),
+        }
+    }
+
+    fn read_guest_and_images(
         &self,
         only: Option<&Spec>,
         limit: Duration,

@@ -13,11 +13,13 @@ use crate::commands::{
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
 use crate::facts::survey::Survey;
+use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::findings::Code;
 use crate::read::pve::active_tasks::TasksBeforeSurvey;
 use crate::read::pve::node::all_guests;
+use crate::read::pve::our_snippet::OtherNode;
 use crate::read::settings::load_readable_settings;
 use crate::report::layout::hanging;
 use crate::report::many_guests::{self, GuestReports};
@@ -25,6 +27,7 @@ use crate::report::text::{self, Detail};
 use crate::report::{deferred_starts, json, prometheus};
 use crate::settings::Settings;
 use crate::settings::policy::Policy;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time;
@@ -53,8 +56,14 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
         Some(file) => of_saved(file)?,
         None => match guests::vmids(root, &options.guests)?.first() {
             Some(vmid) => {
-                refuse_lost_guest(root, *vmid)?;
-                of_guest(root, &checker, *vmid, options)?
+                let report = read_without_outage(root, pmxcfs_wait(options), || {
+                    refuse_lost_guest(root, *vmid)?;
+                    of_guest(root, &Checker::new(root, despite_mode), *vmid, options)
+                })?;
+                if let Some(file) = &options.save_survey {
+                    save(file, &report.survey)?;
+                }
+                report
             }
             None => return Ok(Exit::Ready),
         },
@@ -82,6 +91,11 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
         outln!("{}", hanging("", &format!("Its start at boot was deferred: {later}."), width()));
     }
     Ok(report.start_verdict().exit())
+}
+
+/// Returns how long to wait for /etc/pve if it goes away during the check.
+fn pmxcfs_wait(options: &CheckOptions) -> Duration {
+    options.deadline.map_or(PMXCFS_WAIT, |seconds| PMXCFS_WAIT.min(Duration::from_secs(seconds)))
 }
 
 /// Rejects a `--storage` that cannot match, because a typo would keep monitoring green forever.
@@ -113,27 +127,10 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
     ensure!(options.save_survey.is_none(), "--save-survey works for one guest at a time");
     let began = Instant::now();
     let at = time::now().as_secs();
-    let survey_options = BulkSurveyOptions {
-        // For a rehearsal it is only an upper limit, so a dead cluster takes no longer than usual.
-        deadline: options.deadline.filter(|_| !options.here).map(Duration::from_secs),
-        at_most: options.deadline.filter(|_| options.here).map(Duration::from_secs),
-        patient: false,
-        is_acting: false,
-        despite_mode: checker.despite_mode,
-        orphans: options.guests.all || options.cluster,
-        quiet: options.quiet || options.json || options.prometheus,
-    };
-    let mut results = if options.here {
-        check_here::look_at_this_node(root, survey_options)?
-    } else {
-        let files = match options.cluster {
-            true => all_guests(root)?,
-            false => guests::files(root, &options.guests)?,
-        };
-        let tasks = TasksBeforeSurvey::read(root);
-        let judge = |survey, policy: &Policy| checker.judge(survey, &tasks, policy);
-        look_at_guests(root, &files, survey_options, &judge)?
-    };
+    let (mut results, nodes) = read_without_outage(root, pmxcfs_wait(options), || {
+        let results = look_at_many(root, &Checker::new(root, checker.despite_mode), options)?;
+        Ok((results, ask_nodes_for_metrics(root, options, began)))
+    })?;
     refuse_unmatched_storage(root, &results.reports, options)?;
     results.reports.retain(|report| wanted(report, &options.filter));
     results.reports.sort_by_key(|report| (Reverse(report.verdict()), report.survey.guest.vmid));
@@ -146,11 +143,6 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         outln!("{}", json::printed(&value));
     } else if options.prometheus {
         let took = began.elapsed().as_secs_f64();
-        let left = options.deadline.map_or(Duration::MAX, |deadline| {
-            Duration::from_secs(deadline).saturating_sub(began.elapsed())
-        });
-        let nodes =
-            if options.guests.all { other_nodes::ask_for_attached(root, left) } else { Vec::new() };
         print_exactly(&prometheus::metrics_text(&results, &nodes, at, took));
         return Ok(Exit::Ready);
     } else {
@@ -158,6 +150,41 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
     }
     let unread = if results.unread.is_empty() { Exit::Ready } else { Exit::Error };
     Ok(gravest(results.reports.iter().map(|report| report.start_verdict().exit()).chain([unread])))
+}
+
+fn look_at_many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<GuestReports> {
+    let survey_options = BulkSurveyOptions {
+        // For a rehearsal it is only an upper limit, so a dead cluster takes no longer than usual.
+        deadline: options.deadline.filter(|_| !options.here).map(Duration::from_secs),
+        at_most: options.deadline.filter(|_| options.here).map(Duration::from_secs),
+        patient: false,
+        is_acting: false,
+        despite_mode: checker.despite_mode,
+        orphans: options.guests.all || options.cluster,
+        quiet: options.quiet || options.json || options.prometheus,
+    };
+    if options.here {
+        check_here::look_at_this_node(root, survey_options)
+    } else {
+        let files = match options.cluster {
+            true => all_guests(root)?,
+            false => guests::files(root, &options.guests)?,
+        };
+        let tasks = TasksBeforeSurvey::read(root);
+        let judge = |survey, policy: &Policy| checker.judge(survey, &tasks, policy);
+        look_at_guests(root, &files, survey_options, &judge)
+    }
+}
+
+/// Asks the other nodes for the guests' snippets, if the metrics of all guests are wanted.
+fn ask_nodes_for_metrics(root: &Root, options: &CheckOptions, began: Instant) -> Vec<OtherNode> {
+    if !(options.prometheus && options.guests.all) {
+        return Vec::new();
+    }
+    let left = options.deadline.map_or(Duration::MAX, |deadline| {
+        Duration::from_secs(deadline).saturating_sub(began.elapsed())
+    });
+    other_nodes::ask_for_attached(root, left)
 }
 
 fn wanted(report: &GuestReport, filter: &CheckFilter) -> bool {
@@ -229,11 +256,7 @@ fn of_guest(
         tasks = TasksBeforeSurvey::read(root);
         report = assess(session.survey_within(deadline)?, &session.policy);
     }
-    let report = checker.judge(report.survey, &tasks, &policy);
-    if let Some(file) = &options.save_survey {
-        save(file, &report.survey)?;
-    }
-    Ok(report)
+    Ok(checker.judge(report.survey, &tasks, &policy))
 }
 
 /// Formats a guest's report as text, followed by the suggested next step.

@@ -25,7 +25,6 @@ use crate::plan::withheld_repairs::how_to_allow;
 use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Severity;
 use crate::read::pve::ha;
-use crate::read::pve::node::nodes;
 use crate::read::settings::{load_readable_settings, load_settings};
 use crate::report::json;
 use crate::report::layout::{comments, hanging, listed};
@@ -34,6 +33,7 @@ use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use crate::settings::{GuestSettings, Mode};
 use crate::sys::exit::exit_process;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
@@ -52,10 +52,9 @@ const REBUILD_SHARE: u32 = 2;
 /// Repairs each guest and returns the most severe exit code. An error in one guest does not stop
 /// the others.
 pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
-    let mut vmids = vmids(root, options)?;
+    let (mut vmids, mut idle) = select_guests(root, options)?;
     let mut reports = Vec::new();
     let mut exits = Vec::new();
-    let mut idle = idle_guests(root, options, &vmids)?;
     let names_several = options.guests.named.len() > 1;
     let mut begun = since_boot();
     if options.wait_quorum && !(vmids.is_empty() && idle.is_empty()) {
@@ -129,8 +128,8 @@ fn await_guests(
     }
     quorum.settle(root);
     // Guests may have been moved while this node was down.
-    let mut vmids = vmids(root, options)?;
-    *idle = absent.available_guests(root, idle_guests(root, options, &vmids)?);
+    let (mut vmids, all_idle) = select_guests(root, options)?;
+    *idle = absent.available_guests(root, all_idle);
     let skipped = absent.skip_guests(root, &vmids);
     vmids.retain(|vmid| !skipped.contains(vmid));
     Ok((vmids, skipped))
@@ -185,6 +184,15 @@ impl RepairTimeLimits {
     }
 }
 
+/// Returns the guests to repair, and those that only get their map options restored.
+fn select_guests(root: &Root, options: &Repair) -> Result<(Vec<u32>, Vec<u32>)> {
+    read_without_outage(root, Duration::ZERO, || {
+        let vmids = vmids(root, options)?;
+        let idle = idle_guests(root, options, &vmids)?;
+        Ok((vmids, idle))
+    })
+}
+
 /// Returns the selected guests; at boot, only those with RBD disks that Proxmox VE or HA will
 /// start.
 fn vmids(root: &Root, options: &Repair) -> Result<Vec<u32>> {
@@ -198,8 +206,6 @@ fn vmids(root: &Root, options: &Repair) -> Result<Vec<u32>> {
         };
         vmids.retain(|vmid| will_start(*vmid));
         drop_reported(root, &mut vmids);
-        // Fail if /etc/pve has disappeared meanwhile, because the list would then be incomplete.
-        nodes(root)?;
     }
     Ok(vmids)
 }

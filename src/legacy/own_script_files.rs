@@ -92,8 +92,6 @@ pub fn script_to_run(root: &Root, vmid: u32) -> Result<Option<String>, String> {
             ScriptOwner::EarlierGuest => return Ok(None),
             ScriptOwner::Unknown => format!("the hookscript {script}"),
         },
-        // The record is in pmxcfs too.
-        Err(_) if !root.has_pmxcfs() => return Ok(None),
         Err(error) => format!("{}: an earlier hookscript", error_text(&error)),
     };
     let advice = Advice::KeepOrForgetHookscript { vmid: vmid.to_string(), file: file(vmid) }.text();

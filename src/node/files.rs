@@ -8,11 +8,13 @@ use crate::journal::deferred_starts::{read_ledger, read_notes, service_runs};
 use crate::read::deferred_starts::{read_guests, silent_vms};
 use crate::read::pve::task_log::Tasks;
 use crate::read::settings::load_readable_settings;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 pub struct NodeFiles {
     pub root: Root,
@@ -66,13 +68,15 @@ impl NodeReader for NodeFiles {
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
         let mut hand_backs = self.hand_backs.borrow_mut();
         hand_backs.retain(|_, thread| !thread.is_finished());
-        let (settings, _) = load_readable_settings(&self.root);
-        read_guests(&self.root, self.task_logs(), |guest, facts| {
-            let settings = settings.for_guest(guest.vmid, guest.disks.iter().map(|it| &it.storage));
-            apply_settings(facts, &settings);
-            if hand_backs.contains_key(&guest.vmid) {
-                (facts.should_run, facts.ha) = (true, Some(HaState::Active));
-            }
+        read_without_outage(&self.root, Duration::ZERO, || {
+            let (settings, _) = load_readable_settings(&self.root);
+            read_guests(&self.root, self.task_logs(), |guest, facts| {
+                let storages = guest.disks.iter().map(|disk| &disk.storage);
+                apply_settings(facts, &settings.for_guest(guest.vmid, storages));
+                if hand_backs.contains_key(&guest.vmid) {
+                    (facts.should_run, facts.ha) = (true, Some(HaState::Active));
+                }
+            })
         })
     }
 

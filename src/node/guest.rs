@@ -10,6 +10,7 @@ use crate::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits}
 use crate::journal::new_run_id;
 use crate::rbd::action::{Action, ActionReport, ActionResult};
 use crate::rbd::spec::Spec;
+use crate::sys::pmxcfs::OutageCheck;
 use crate::sys::{progress, shutdown, time};
 use anyhow::Result;
 use std::cell::RefCell;
@@ -45,6 +46,12 @@ impl<P: FnMut(RunEvent<'_>)> GuestWorld for RealGuest<'_, P> {
 
     fn survey_node(&self, last: &Survey) -> Result<Option<Survey>> {
         self.session.resurvey_node(last)
+    }
+
+    fn overlaps_outage(&self, work: impl FnOnce()) -> bool {
+        let check = OutageCheck::begin(&self.session.root);
+        work();
+        check.end().is_err()
     }
 
     fn load_module(&self) {

@@ -10,6 +10,7 @@ use crate::read::pve::{guest, storage};
 use crate::read::settings::{load_settings, warn_of};
 use crate::report::many_guests::GuestReports;
 use crate::settings::policy::Policy;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::progress;
 use crate::sys::root::Root;
 use anyhow::Result;
@@ -41,6 +42,15 @@ pub struct BulkSurveyOptions {
 /// Surveys the guests, and has `judge` turn each survey into a report. An unreadable guest does not
 /// affect the others.
 pub fn look_at_guests<Report>(
+    root: &Root,
+    files: &[GuestFile],
+    options: BulkSurveyOptions,
+    judge: &dyn Fn(Survey, &Policy) -> Report,
+) -> Result<GuestReports<Report>> {
+    read_without_outage(root, Duration::ZERO, || survey_and_judge(root, files, options, judge))
+}
+
+fn survey_and_judge<Report>(
     root: &Root,
     files: &[GuestFile],
     options: BulkSurveyOptions,

@@ -3,6 +3,7 @@
 use crate::base::reading::error_text;
 use crate::change::{deferred_starts, ha_hand_back, session};
 use crate::facts::boot::Units;
+use crate::facts::outage::Outage;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
@@ -19,6 +20,7 @@ use crate::report::deferred_starts::{
 };
 use crate::report::layout::listed;
 use crate::settings::policy::Policy;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::retry::until_ok;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -60,7 +62,7 @@ impl World for RealWorld {
         read_units(&self.files.root)
     }
 
-    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
+    fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         // A failed check must not keep a guest down. The start itself will show what is wrong.
         let mut disks: BTreeMap<_, _> = vmids.iter().map(|it| (*it, DiskState::Ready)).collect();
         if !vmids.is_empty() {
@@ -68,10 +70,11 @@ impl World for RealWorld {
                 Ok(reports) => {
                     disks.extend(reports.iter().map(|it| (it.survey.guest.vmid, disk_state(it))))
                 }
+                Err(error) if error.is::<Outage>() => return Err(error),
                 Err(error) => self.report(FlowEvent::Error(&error)),
             }
         }
-        disks
+        Ok(disks)
     }
 
     fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {
@@ -152,7 +155,7 @@ impl World for RealWorld {
 
 /// Checks guests by the same rules as the hook, but ignores the HA `error` state.
 fn check_guests(root: &Root, vmids: &[u32]) -> Result<Vec<GuestReport>> {
-    let mut files = all_guests(root)?;
+    let mut files = read_without_outage(root, Duration::ZERO, || Ok(all_guests(root)?))?;
     files.retain(|file| vmids.contains(&file.vmid));
     let judge = |mut survey: Survey, policy: &Policy| {
         survey.node.ha_error = false;

@@ -11,7 +11,7 @@ use crate::read::pve::config::parse_config;
 use crate::read::pve::ha::{self, StartMethod};
 use crate::read::pve::load::Index;
 use crate::read::pve::node::{
-    GuestFile, find_guest, guests_of_node, node_name, nodes, pve_has_quorum, running,
+    GuestFile, find_guest, guests_of_node, node_name, pve_has_quorum, running,
 };
 use crate::read::pve::start_trigger::BULK_START;
 use crate::read::pve::task_log::Tasks;
@@ -100,8 +100,6 @@ pub fn read_guests(
         adjust(&guest, &mut facts);
         guests.insert(vmid, facts);
     }
-    // Fail if /etc/pve disappeared meanwhile, so that missing guests do not look deleted.
-    nodes(root)?;
     Ok(guests)
 }
 

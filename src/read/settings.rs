@@ -1,6 +1,7 @@
 //! Reads the settings files of the cluster and of this node.
 
 use crate::base::plain::plain;
+use crate::facts::outage::Outage;
 use crate::journal::valid_settings;
 use crate::rbd::findings::Advice;
 use crate::read::pve::node::all_guests;
@@ -9,6 +10,7 @@ use crate::settings::LARGEST_FILE;
 use crate::settings::matching::KnownNames;
 use crate::settings::{CLUSTER_FILE, Concerns, NODE_FILE, Problem, Settings};
 use crate::sys::decode::decode;
+use crate::sys::pmxcfs::OutageCheck;
 use crate::sys::root::Root;
 use anyhow::{Result, anyhow, bail};
 use std::collections::BTreeSet;
@@ -57,11 +59,22 @@ pub fn read_known_names(root: &Root) -> Option<KnownNames> {
 pub fn load_readable_settings(root: &Root) -> (Settings, Option<anyhow::Error>) {
     let mut settings = Settings::default();
     let mut read_error = None;
-    let files = [CLUSTER_FILE, NODE_FILE].map(|file| (file, read_file(root, file)));
+    let check = OutageCheck::begin(root);
+    let mut cluster_text = read_file(root, CLUSTER_FILE);
+    let node_text = read_file(root, NODE_FILE);
     // Most nodes have no settings, so most starts need no list of all guests.
-    let has_text = files.iter().any(|(_, text)| text.as_ref().is_ok_and(|t| !t.is_empty()));
-    let cluster = if has_text { read_known_names(root) } else { None };
-    for (file, text) in files {
+    let has_text = [&cluster_text, &node_text].into_iter().flatten().any(|text| !text.is_empty());
+    let mut cluster = if has_text { read_known_names(root) } else { None };
+    let misnamed = other_files(root, |file| {
+        let text = read_file(root, file).unwrap_or_default();
+        Settings::parse([(file, text.as_str())]).forbids()
+    });
+    if let Err(outage) = check.end() {
+        let message = format!("cannot read the settings {CLUSTER_FILE}: {outage}");
+        cluster_text = Err(Outage { message, ..outage }.into());
+        cluster = None;
+    }
+    for (file, text) in [(CLUSTER_FILE, cluster_text), (NODE_FILE, node_text)] {
         let text = match text {
             Ok(text) => text,
             Err(error) => {
@@ -75,10 +88,6 @@ pub fn load_readable_settings(root: &Root) -> (Settings, Option<anyhow::Error>) 
             Err(why) => settings.add_broken(file, &text, why, &valid_settings::last(root, file)),
         }
     }
-    let misnamed = other_files(root, |file| {
-        let text = read_file(root, file).unwrap_or_default();
-        Settings::parse([(file, text.as_str())]).forbids()
-    });
     misnamed.into_iter().for_each(|problem| settings.add_problem(problem));
     (settings, read_error)
 }

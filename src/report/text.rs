@@ -483,6 +483,10 @@ pub fn event(event: RunEvent<'_>) -> Option<String> {
             let why = if why.is_empty() { "not everything could be read" } else { &why };
             Some(format!("{why}: checking again for up to {} s", longest.as_secs()))
         }
+        RunEvent::WaitsForFiles(error, longest) => {
+            let seconds = longest.as_secs();
+            Some(format!("waiting up to {seconds} s for /etc/pve: {}", error_text(error)))
+        }
         RunEvent::NotChecked(error) => {
             Some(format!("could not check again: {}", error_text(error)))
         }

@@ -8,6 +8,7 @@ pub mod exit;
 pub mod limited_read;
 pub mod memory;
 pub mod parallel;
+pub mod pmxcfs;
 pub mod private_dir;
 pub mod process;
 pub mod procfs;

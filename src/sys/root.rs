@@ -1,5 +1,5 @@
-//! File access relative to a root directory (`/`, or a test's directory tree), and detection of an
-//! unmounted /etc/pve (pmxcfs).
+//! File access relative to a root directory (`/`, or a test's directory tree). No file in an
+//! unmounted /etc/pve counts as missing. [`super::pmxcfs`] protects readings of several files.
 
 use crate::base::reading::Failure;
 use crate::sys::limited_read::{read_config, read_config_text};

@@ -89,6 +89,10 @@ impl GuestWorld for FrozenGuest<'_> {
         Duration::ZERO
     }
 
+    fn overlaps_outage(&self, work: impl FnOnce()) -> bool {
+        work();
+        false
+    }
     fn load_module(&self) {}
     fn unmap_leftovers(&self) {}
     fn remove_outdated_records(&self, _: &Survey, _: SurveyLimits) {}

@@ -21,6 +21,7 @@ use crate::legacy::own_script_files;
 use crate::read::pve::our_snippet::is_ours;
 use crate::read::pve::start_trigger::{DEFERRED, above};
 use crate::read::pve::{snippet, storage};
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::process::{exec_program, pass_through};
 use crate::sys::root::Root;
 use anyhow::{Error, Result, ensure};
@@ -28,6 +29,7 @@ use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitStatus;
+use std::time::Duration;
 
 /// The environment variable that lists the enclosing hook calls, to detect recursion through
 /// guests' own scripts: `516/pre-start/4242`, with the PID of the hook.
@@ -97,14 +99,33 @@ impl OwnScript {
         Self { root: root.clone(), vmid, phase, volid }
     }
 
-    /// Returns the script that release 0.1.0 recorded, if it belongs to this guest.
-    fn legacy_script(&self) -> Option<String> {
-        own_script_files::script_to_run(&self.root, self.vmid).unwrap_or_else(|doubt| {
-            if self.phase == HookPhase::PreStart {
-                say(&doubt);
+    /// Whether the guest has its own script, or release 0.1.0 has recorded one for its VMID.
+    pub fn is_expected(&self) -> bool {
+        let is_recorded = |directory| self.root.path(format!("{directory}/{}", self.vmid)).exists();
+        self.volid.is_some()
+            || is_recorded(own_script_files::DIRECTORY)
+            || is_recorded(own_script_files::SNAPSHOTS)
+    }
+
+    /// Returns the volume ID of the script: the one in the snippet's name, or else the one that
+    /// release 0.1.0 recorded, if it belongs to this guest.
+    ///
+    /// # Errors
+    /// /etc/pve is away, so it is not known whether there is such a record.
+    pub fn volid(&self) -> Result<Option<String>> {
+        if self.volid.is_some() {
+            return Ok(self.volid.clone());
+        }
+        let read = || Ok(own_script_files::script_to_run(&self.root, self.vmid));
+        match read_without_outage(&self.root, Duration::ZERO, read)? {
+            Ok(volid) => Ok(volid),
+            Err(doubt) => {
+                if self.phase == HookPhase::PreStart {
+                    say(&doubt);
+                }
+                Ok(None)
             }
-            None
-        })
+        }
     }
 
     /// Returns the value of [`CALLS`] for the script, or `None` if this call is recursive.
@@ -115,24 +136,26 @@ impl OwnScript {
         extend_calls(&inherited, self.vmid, &self.phase, &lineage)
     }
 
-    /// Returns the guest's own script, unless there is none or this call is recursive.
-    pub fn script(&self) -> Result<Option<Script>> {
-        let Some(volid) = self.volid.clone().or_else(|| self.legacy_script()) else {
-            return Ok(None);
-        };
+    /// Finds the script with this volume ID. Returns `None` if this call is recursive.
+    pub fn locate(&self, volid: &str) -> Result<Option<Script>> {
         let Some(calls) = self.calls() else {
             say(&format!("{volid} called this hook itself, so it is not run again"));
             return Ok(None);
         };
-        let path = snippet::locate(&self.root, &storage::load(&self.root)?, &volid)?;
-        snippet::check(&self.root, &path, &volid).map_err(Error::msg)?;
+        let find_path = || snippet::locate(&self.root, &storage::load(&self.root)?, volid);
+        let path = match find_path() {
+            Ok(path) => path,
+            // Only a failure can be due to an outage of /etc/pve.
+            Err(_) => read_without_outage(&self.root, Duration::ZERO, find_path)?,
+        };
+        snippet::check(&self.root, &path, volid).map_err(Error::msg)?;
         let path = self.root.path(path);
         if is_ours(&path) {
             say(&format!("{volid} is this hook itself, so it is not run again"));
             return Ok(None);
         }
         let arguments = [self.vmid.to_string().into(), self.phase.name().into()];
-        Ok(Some(Script { volid, path, arguments, calls }))
+        Ok(Some(Script { volid: volid.to_owned(), path, arguments, calls }))
     }
 }
 

@@ -48,6 +48,7 @@ use crate::change::own_maps;
 use crate::commands::cli::Hook;
 use crate::commands::hook::messages::{say, tell_would_act_unknown};
 use crate::commands::hook::own_script;
+use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
@@ -157,10 +158,11 @@ impl Ending {
     /// `own_work` gets what `read_first` has read before it.
     pub fn run_pre_start<T>(
         &self,
+        wait: &PmxcfsWait<'_>,
         read_first: impl FnOnce() -> Option<T>,
         own_work: impl FnOnce(Option<T>) -> Result<Exit>,
     ) -> Exit {
-        match self.run_own_script_first(read_first) {
+        match self.run_own_script_first(wait, read_first) {
             Ok(read) => {
                 let exit = self.supervise(|| own_work(read));
                 self.finish(exit)
@@ -176,8 +178,14 @@ impl Ending {
     }
 
     /// Runs the guest's own script, if it has one, and returns what `read_first` has read before.
-    fn run_own_script_first<T>(&self, read_first: impl FnOnce() -> Option<T>) -> Result<Option<T>> {
-        let Some(script) = self.own_script.script()? else { return Ok(None) };
+    fn run_own_script_first<T>(
+        &self,
+        wait: &PmxcfsWait<'_>,
+        read_first: impl FnOnce() -> Option<T>,
+    ) -> Result<Option<T>> {
+        let Some(script) = own_script::find_script(&self.own_script, wait)? else {
+            return Ok(None);
+        };
         let read = read_first();
         self.run_before_start(&script)?;
         Ok(read)
@@ -364,7 +372,8 @@ impl Ending {
     }
 
     fn with_own_script(&self, run: impl FnOnce(&Script) -> Result<()>) -> Exit {
-        let script = match self.own_script.script() {
+        let no_wait = PmxcfsWait::none(&self.root, self.vmid);
+        let script = match own_script::find_script(&self.own_script, &no_wait) {
             Ok(Some(script)) => script,
             Ok(None) => return Exit::Ready,
             Err(error) => return self.fail_for_own_script(&error),

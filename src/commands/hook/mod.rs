@@ -10,6 +10,7 @@ mod ending;
 mod messages;
 mod other_phases;
 mod own_script;
+mod pmxcfs_wait;
 mod post_stop;
 mod pre_start;
 mod unfinished;
@@ -20,22 +21,20 @@ use crate::change::hook::phase::HookPhase;
 use crate::change::session::GuestSession;
 use crate::commands::cli::Hook;
 use crate::commands::hook::ending::{Ending, Fallback};
-use crate::facts::pve::guest::Guest;
-use crate::flow::deadlines::PMXCFS_WAIT;
+use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
+use crate::facts::outage::Outage;
 use crate::journal::last_start::read_start_note;
 use crate::rbd::findings::Code;
 use crate::read::pve::load::{PinnedConfig, load_pinned};
-use crate::read::pve::node::find_guest;
 use crate::read::pve::start_trigger::{above, starter, task_of_hook};
 use crate::read::settings::load_readable_settings;
 use crate::settings::ignore_once::{self, IgnoreOnce};
 use crate::settings::policy::Policy;
 use crate::settings::trigger::{Trigger, WhichStart};
 use crate::settings::{Mode, Settings};
-use crate::sys::retry::until_ok;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
-use anyhow::Result;
+use anyhow::{Error, Result};
 use std::time::Duration;
 
 pub fn run_hook(root: &Root, options: &Hook) -> Exit {
@@ -47,16 +46,19 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     }
     match options.phase {
         HookPhase::PreStart => {
-            let pmxcfs_wait = wait_for_pmxcfs(root, &call);
+            let is_ordinary_start = call.trigger(None) == Some(Trigger::BeforeStart);
+            let wait = PmxcfsWait::before_start(root, options.vmid, is_ordinary_start);
+            let pin = || PinnedConfig::of_vm(root, options.vmid, call.start());
             ending.run_pre_start(
-                || PinnedConfig::of_vm(root, options.vmid, call.start()),
-                |pinned| {
-                    let call = HookCall { pmxcfs_wait, pinned, ..call.clone() };
-                    check_guest(root, &call, &ending)
-                },
+                &wait,
+                || wait.for_check(pin).unwrap_or_default(),
+                |pinned| check_guest(root, &HookCall { pinned, ..call.clone() }, &wait, &ending),
             )
         }
-        HookPhase::PostStop => ending.run(|| check_guest(root, &call, &ending)),
+        HookPhase::PostStop => {
+            let no_wait = PmxcfsWait::none(root, options.vmid);
+            ending.run(|| check_guest(root, &call, &no_wait, &ending))
+        }
         HookPhase::PostStart | HookPhase::PreStop => ending.run(|| {
             other_phases::record_clients(root, options, &ending);
             Ok(Exit::Ready)
@@ -72,8 +74,6 @@ struct HookCall<'a> {
     /// The type of the calling task.
     task: Option<String>,
     migrated_from: Option<String>,
-    /// How long the hook's own work may wait for /etc/pve.
-    pmxcfs_wait: Duration,
     /// A VM's config from before its own script ran, which is the one that Proxmox VE starts.
     pinned: Option<PinnedConfig>,
 }
@@ -82,7 +82,7 @@ impl<'a> HookCall<'a> {
     fn read(root: &Root, options: &'a Hook) -> Self {
         let migrated_from = std::env::var("PVE_MIGRATED_FROM").ok();
         let task = task_of_hook(root);
-        Self { options, task, migrated_from, pmxcfs_wait: Duration::ZERO, pinned: None }
+        Self { options, task, migrated_from, pinned: None }
     }
 
     fn trigger(&self, lock: Option<&str>) -> Option<Trigger> {
@@ -95,32 +95,17 @@ impl<'a> HookCall<'a> {
             _ => WhichStart::Next,
         }
     }
-
-    /// Waiting for /etc/pve delays the start, which `mode: report` forbids.
-    fn may_wait(&self, root: &Root) -> bool {
-        load_readable_settings(root).0.may_act_on(self.options.vmid)
-    }
-}
-
-/// Waits while `pve-cluster` restarts, and returns how much longer the check may wait for it. A
-/// guest's own script is worth the wait in any mode, since the start fails if it is not found.
-fn wait_for_pmxcfs(root: &Root, call: &HookCall<'_>) -> Duration {
-    let end = since_boot() + PMXCFS_WAIT;
-    let is_ordinary_start = call.trigger(None) == Some(Trigger::BeforeStart);
-    if !root.has_pmxcfs() {
-        let has_own_script = call.options.own_script.is_some();
-        if has_own_script || (is_ordinary_start && call.may_wait(root)) {
-            // If /etc/pve stays away, the step that needs it reports the error.
-            let _ = until_ok(PMXCFS_WAIT, || if root.has_pmxcfs() { Ok(()) } else { Err(()) });
-        }
-    }
-    if is_ordinary_start { end.saturating_sub(since_boot()) } else { Duration::ZERO }
 }
 
 /// Handles the pre-start or post-stop phase.
-fn check_guest(root: &Root, call: &HookCall<'_>, ending: &Ending) -> Result<Exit> {
+fn check_guest(
+    root: &Root,
+    call: &HookCall<'_>,
+    wait: &PmxcfsWait<'_>,
+    ending: &Ending,
+) -> Result<Exit> {
     let begun = since_boot();
-    let Some((session, settings)) = open_session(root, call, ending)? else {
+    let Some((session, settings)) = open_session(root, call, wait, ending)? else {
         return Ok(Exit::Ready);
     };
     match session.policy.trigger {
@@ -192,14 +177,16 @@ fn check_after_stop(
 fn open_session(
     root: &Root,
     call: &HookCall<'_>,
+    wait: &PmxcfsWait<'_>,
     ending: &Ending,
 ) -> Result<Option<(GuestSession, Settings)>> {
     let vmid = call.options.vmid;
     let Some(trigger) = call.trigger(None) else { return Ok(None) };
 
-    let guest = match load_guest(root, call) {
-        Ok(guest) if guest.disks.is_empty() => return Ok(None),
-        Ok(guest) => guest,
+    let load_guest = || load_pinned(root, vmid, call.start(), call.pinned.as_ref());
+    let guest = match wait.for_check(load_guest) {
+        Ok((guest, _)) if guest.disks.is_empty() => return Ok(None),
+        Ok((guest, _)) => guest,
         Err(error) => {
             // The guest's disks are unknown, but its own settings still apply.
             let no_storages: [&str; 0] = [];
@@ -214,7 +201,7 @@ fn open_session(
     // The lock in the guest's config can show that this is a migration or a restore.
     let Some(trigger) = call.trigger(guest.locked()) else { return Ok(None) };
 
-    let (settings, settings_error) = load_settings_beside_guest(root, vmid, call.pmxcfs_wait);
+    let (settings, settings_error) = load_settings_in_full(root, wait);
     let mut session = GuestSession::with(root, guest, &settings).with_trigger(trigger);
     session.policy.start = call.start();
     session.pinned.clone_from(&call.pinned);
@@ -236,16 +223,13 @@ fn open_session(
     Ok(Some((session, settings)))
 }
 
-/// Loads the guest's config. If that fails, it retries for as long as the call may wait for
-/// /etc/pve.
-fn load_guest(root: &Root, call: &HookCall<'_>) -> Result<Guest> {
-    let load = || load_pinned(root, call.options.vmid, call.start(), call.pinned.as_ref());
-    let mut loaded = load();
-    if loaded.is_err() && call.may_wait(root) {
-        loaded = until_ok(call.pmxcfs_wait, load);
-    }
-    let (guest, _storages) = loaded?;
-    Ok(guest)
+/// Like [`load_readable_settings`], but waits while /etc/pve is away.
+fn load_settings_in_full(root: &Root, wait: &PmxcfsWait<'_>) -> (Settings, Option<Error>) {
+    let loaded = wait.for_check(|| match load_readable_settings(root) {
+        (_, Some(error)) if error.is::<Outage>() => Err(error),
+        loaded => Ok(loaded),
+    });
+    loaded.unwrap_or_else(|_| load_readable_settings(root))
 }
 
 /// Returns the codes to ignore if this start was requested by `start --ignore`.
@@ -264,22 +248,4 @@ fn ignored_once(vmid: u32) -> Vec<Code> {
         }
     }
     request.codes
-}
-
-/// Loads the settings, retrying until the guest's config is visible too. An unmounted /etc/pve
-/// looks as if there were no settings, and a `mode: off` must not be missed.
-fn load_settings_beside_guest(
-    root: &Root,
-    vmid: u32,
-    pmxcfs_wait: Duration,
-) -> (Settings, Option<anyhow::Error>) {
-    let mut last = None;
-    let _ = until_ok(pmxcfs_wait, || {
-        last = Some(load_readable_settings(root));
-        match find_guest(root, vmid) {
-            Ok(Some(_)) => Ok(()),
-            Ok(None) | Err(_) => Err(()),
-        }
-    });
-    last.unwrap_or_else(|| load_readable_settings(root))
 }

@@ -9,7 +9,6 @@ use crate::change::last_start::forget_start;
 use crate::change::session::{self, GuestSession};
 use crate::commands::cli::Hook;
 use crate::commands::hook::ending::Ending;
-use crate::commands::hook::load_settings_beside_guest;
 use crate::commands::hook::messages::{described, print_event, say, say_unwrapped};
 use crate::commands::map_options::restore;
 use crate::diagnose::finding::Finding;
@@ -24,6 +23,7 @@ use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, Severity};
 use crate::read::krbd::sysfs;
 use crate::read::pve::node::node_name;
+use crate::read::settings::load_settings;
 use crate::report::text;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -60,9 +60,9 @@ pub fn record_clients(root: &Root, options: &Hook, ending: &Ending) {
 /// the guest may have written data without updating an object map.
 fn session_to_record(root: &Root, options: &Hook) -> Option<GuestSession> {
     let guest = session::guest(root, options.vmid).ok()?;
-    let (settings, settings_error) = load_settings_beside_guest(root, options.vmid, Duration::ZERO);
+    let settings = load_settings(root).ok()?;
     let is_needed = options.phase == HookPhase::PostStart || has_device_without_map(root, &guest);
-    if guest.disks.is_empty() || settings_error.is_some() || !is_needed {
+    if guest.disks.is_empty() || !is_needed {
         return None;
     }
     let session = GuestSession::with(root, guest, &settings).acting();

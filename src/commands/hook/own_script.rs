@@ -1,8 +1,10 @@
-//! Whether the guest's own hookscript has to run in this pre-start
+//! Finds the guest's own hookscript, says whether it has to run in this pre-start
 //! ([`crate::flow::deferred_starts::own_script`]), and what to do if it is missing.
 
 use crate::base::quote::quoted;
 use crate::base::reading::error_text;
+use crate::change::hook::own_script::{OwnScript, Script};
+use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
 use crate::facts::pve::our_snippet::ours;
 use crate::flow::deferred_starts::own_script::{ScriptSuccess, episode_of_attempt};
 use crate::journal::own_script::{read_success, remove_success, write_success};
@@ -16,6 +18,19 @@ use crate::read::pve::start_trigger::{start_command_began, starter};
 use crate::read::pve::{snippet, storage};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
+use anyhow::Result;
+
+/// Returns the script to run, if there is one.
+pub fn find_script(own_script: &OwnScript, wait: &PmxcfsWait<'_>) -> Result<Option<Script>> {
+    let volid = if own_script.is_expected() {
+        wait.for_own_script(|| own_script.volid())
+    } else {
+        wait.for_check(|| own_script.volid())
+    };
+    // Few guests have a record of release 0.1.0, so no task fails because that cannot be read.
+    let Ok(Some(volid)) = volid else { return Ok(None) };
+    wait.for_own_script(|| own_script.locate(&volid))
+}
 
 /// Whether this is a retry of ours, and the script has succeeded in an earlier attempt. That does
 /// not count in the try in which `start` wants the script to run again.

@@ -123,6 +123,11 @@ impl Finding {
         self.severity >= Severity::Blocker
     }
 
+    /// Whether it blocks the start, and data would be at risk if the guest started anyway.
+    pub fn is_risk_to_data(&self) -> bool {
+        self.stops() && self.code.risks_data()
+    }
+
     fn is_repaired(&self) -> bool {
         self.remedy.kind == RemedyKind::Automatic
     }
@@ -245,7 +250,7 @@ impl<'a> StartVerdict<'a> {
 
     /// Returns the codes of the blockers that put data at risk. They outlast a crash of the hook.
     pub fn risks_to_data(self) -> BTreeSet<Code> {
-        self.stopping().map(|reason| reason.code).filter(|code| code.risks_data()).collect()
+        self.0.iter().filter(|finding| finding.is_risk_to_data()).map(|risk| risk.code).collect()
     }
 
     /// The reasons against the start in one line: `scsi0: in-use-elsewhere`.

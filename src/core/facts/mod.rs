@@ -9,6 +9,7 @@ pub mod guest_identity;
 pub mod krbd;
 pub mod last_start;
 pub mod lock_owner;
+pub mod outage;
 pub mod previous_boot_clients;
 pub mod process;
 pub mod pve;

@@ -79,7 +79,7 @@ use std::time::Duration;
 
 /// The first pause between two checks. It doubles each time, up to [`longest_pause`].
 pub const FIRST_PAUSE: Duration = Duration::from_millis(500);
-/// How long the hook tries to read /etc/pve before a start.
+/// How long a run that has time waits for /etc/pve to return.
 pub const PMXCFS_WAIT: Duration = Duration::from_secs(15);
 /// How long a change waits for another run to unlock its image.
 pub const RUN_LOCK_WAIT: Duration = Duration::from_secs(20);

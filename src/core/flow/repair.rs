@@ -12,11 +12,15 @@
 //! - the journal cannot be written (`journal::permit::Request::make`).
 //!
 //! If that survey only says "not yet", the run releases its locks, waits, and surveys again.
+//!
+//! A survey fails if /etc/pve was away during it. The run then keeps the risks to data that this
+//! survey has seen, and surveys again. `sys::pmxcfs` in the program's crate has the whole rule.
 
 use crate::base::reading::error_text;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::objection::Objection;
 use crate::diagnose::start_verdict::WaitReason;
+use crate::facts::outage::Outage;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{
@@ -86,9 +90,24 @@ struct CheckProgress {
     announced: BTreeSet<(Code, Option<String>)>,
     /// Whether a change was not tried because the survey before it failed or objected.
     has_untried_change: bool,
+    /// The last survey that has seen a risk to data, although an outage has interrupted it.
+    interrupted_survey: Option<Survey>,
 }
 
 impl CheckProgress {
+    /// Forgets the changes from the index `first` on that were not made, so that they are planned
+    /// again.
+    fn forget_failures_from(&mut self, first: usize) {
+        let recent = self.changes.split_off(first);
+        self.changes.extend(recent.into_iter().filter(ActionReport::done));
+    }
+
+    /// Returns a report for the risks that only an interrupted survey has seen.
+    fn into_interrupted_report(self) -> Option<GuestReport> {
+        let survey = self.interrupted_survey?;
+        Some(GuestReport { survey, findings: Vec::new(), actions: self.changes })
+    }
+
     fn into_report(
         self,
         survey: Survey,
@@ -206,9 +225,12 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         let policy = self.policy;
         let mut check = CheckProgress::default();
         loop {
-            let survey = match self.survey() {
+            let survey = match self.survey(&mut check) {
                 Ok(survey) => Survey { history: check.changes.clone(), ..survey },
-                Err(error) => return self.keep_refusal(last_report, error),
+                Err(error) => {
+                    let last = last_report.or_else(|| check.into_interrupted_report());
+                    return self.keep_refusal(last, error);
+                }
             };
             let findings = self.diagnose(&survey);
             let planned = plan(&findings, policy);
@@ -224,7 +246,14 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             self.announce(&findings, &mut check);
             let due = until_next_survey(&planned);
             let basis = PlanBasis { survey: &survey, findings: &findings, planned: &planned };
-            self.carry_out(&due, &RepairFindings(policy), Some(basis), &mut check);
+            let earlier_changes = check.changes.len();
+            let world = self.world;
+            let carry_out =
+                || self.carry_out(&due, &RepairFindings(policy), Some(basis), &mut check);
+            if world.overlaps_outage(carry_out) {
+                // `rbd` needs ceph.conf and the keyring, so a failure says nothing about the image.
+                check.forget_failures_from(earlier_changes);
+            }
             // The survey before a change may have found a reason that is worth waiting for.
             if policy.trigger.starts() {
                 let actions = check.changes.clone();
@@ -236,9 +265,9 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Makes the changes that `source` asks for, once. Returns a new survey and their results.
     pub fn apply(&mut self, source: &dyn ChangeSource) -> Result<(Survey, Vec<ActionReport>)> {
         self.prepare_node();
-        let planned = source.wanted(&self.survey()?);
+        let planned = source.wanted(&self.survey(&mut CheckProgress::default())?);
         let changes = self.make(&planned, source);
-        Ok((self.survey()?, changes))
+        Ok((self.survey(&mut CheckProgress::default())?, changes))
     }
 
     /// Makes those of the `planned` changes that `source` still asks for after a fresh survey.
@@ -269,24 +298,56 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Surveys the guest. If that fails, the hook retries, since `pve-cluster` may be restarting.
-    fn survey(&mut self) -> Result<Survey> {
-        let mut result = self.survey_once();
+    /// Surveys the guest. If that fails, it tries again for as long as the run may wait.
+    fn survey(&mut self, check: &mut CheckProgress) -> Result<Survey> {
+        let mut result = self.try_survey(check);
+        if result.as_ref().is_err_and(Outage::is_over) {
+            result = self.try_survey(check);
+        }
         let Err(error) = &result else { return result };
-        if self.policy.trigger != Trigger::BeforeStart {
+        let now = self.world.now();
+        let last_chance = self.deadlines.ceph.saturating_sub(FIRST_PAUSE);
+        let end = last_chance.min(now + self.wait_after(error, check));
+        if now >= end {
             return result;
         }
-        log::info!("waiting up to {} s for /etc/pve: {}", PMXCFS_WAIT.as_secs(), error_text(error));
-        let end = self.world.now() + PMXCFS_WAIT;
-        while result.is_err() {
-            let now = self.world.now();
-            if now >= end || now + FIRST_PAUSE >= self.deadlines.ceph {
-                break;
-            }
+        let longest = end - now;
+        log::info!("waiting up to {} s for /etc/pve: {}", longest.as_secs(), error_text(error));
+        self.world.report(RunEvent::WaitsForFiles(error, longest));
+        while result.is_err() && self.world.now() < end {
             self.world.sleep(FIRST_PAUSE);
-            result = self.survey_once();
+            result = self.try_survey(check);
         }
         result
+    }
+
+    fn try_survey(&mut self, check: &mut CheckProgress) -> Result<Survey> {
+        self.survey_once().inspect_err(|error| self.keep_risks(error, check))
+    }
+
+    /// Returns how long to wait for a survey that succeeds, after one has failed with this error.
+    fn wait_after(&self, error: &Error, check: &CheckProgress) -> Duration {
+        match self.policy.trigger {
+            // An editor may take a file away for a moment too, and this start would be unchecked.
+            Trigger::BeforeStart => PMXCFS_WAIT,
+            Trigger::AfterStop | Trigger::LookOnly(_) => Duration::ZERO,
+            _ if !error.is::<Outage>() => Duration::ZERO,
+            // The features must not stay off.
+            Trigger::Start { reset: true } if !check.changes.is_empty() => {
+                self.deadlines.left_for_changes(self.world.now()).max(PMXCFS_WAIT)
+            }
+            Trigger::Start { .. } | Trigger::ByHand | Trigger::AtBoot { .. } => PMXCFS_WAIT,
+        }
+    }
+
+    /// Keeps the risks to data that a survey has seen, if it has failed only because of an outage.
+    fn keep_risks(&mut self, error: &Error, check: &mut CheckProgress) {
+        let Some(Outage { survey: Some(survey), .. }) = error.downcast_ref() else { return };
+        let survey = Survey { history: check.changes.clone(), ..Survey::clone(survey) };
+        if self.policy.trigger.starts() && self.reasons.add_risks(&survey, self.policy) {
+            self.world.report(RunEvent::Reasons(&self.reasons.reasons()));
+            check.interrupted_survey = Some(survey);
+        }
     }
 
     fn survey_once(&mut self) -> Result<Survey> {
@@ -514,6 +575,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         let mut survey = match self.survey_for(batch, last_survey) {
             Ok(survey) => survey,
             Err(error) => {
+                self.keep_risks(&error, check);
                 check.has_untried_change = true;
                 let withheld = ActionResult::withheld(error_text(&error));
                 return BatchOutcome::Ended(report_all(batch.actions, &withheld));

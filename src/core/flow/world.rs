@@ -42,8 +42,9 @@ pub trait NodeReader {
 pub trait World: Clock {
     fn node(&self) -> &impl NodeReader;
     fn units(&self) -> Result<Units>;
-    /// Asks Ceph, and gives it `check_deadline` to answer. This is the slow call.
-    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState>;
+    /// Asks Ceph, and gives it `check_deadline` to answer. This is the slow call. It fails only if
+    /// /etc/pve is away.
+    fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>>;
 
     fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()>;
     fn write_ledger(&self, ledger: &Ledger) -> Result<()>;
@@ -63,10 +64,13 @@ pub trait GuestWorld: Clock {
     type Locks;
 
     /// Reads the guest, the node, and all its images or `only` one. Anything Ceph does not return
-    /// in time is marked unknown. An error means that the guest's own files cannot be read.
+    /// in time is marked unknown. An error means that the guest's own files cannot be read. It is
+    /// a [`crate::facts::outage::Outage`] if /etc/pve was away at any time during the survey.
     fn survey(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey>;
     /// Reads the guest and the node again, but no image; `None` if the config has changed.
     fn survey_node(&self, last: &Survey) -> Result<Option<Survey>>;
+    /// Does the work, and returns whether /etc/pve was away at any time during it.
+    fn overlaps_outage(&self, work: impl FnOnce()) -> bool;
 
     /// Loads the kernel's rbd module if a disk needs it. Later surveys say if that failed.
     fn load_module(&self);
@@ -185,6 +189,8 @@ pub enum RunEvent<'a> {
     Changed(&'a ActionReport),
     /// The run starts waiting, for at most this long, for the problems in the report to clear.
     Waits(&'a GuestReport, Duration),
+    /// The run starts waiting, for at most this long, for a survey to succeed after this error.
+    WaitsForFiles(&'a anyhow::Error, Duration),
     /// A later check has failed, so the last one still holds.
     NotChecked(&'a anyhow::Error),
 }

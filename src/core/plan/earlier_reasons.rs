@@ -66,6 +66,20 @@ impl EarlierReasons {
         findings
     }
 
+    /// Adds the risks to data that a survey has seen although /etc/pve went away during it, and
+    /// returns whether it has seen any. Such a survey proves nothing else, so it drops no reason.
+    pub fn add_risks(&mut self, survey: &Survey, policy: &Policy) -> bool {
+        let mut risks = diagnose(survey, policy);
+        risks.retain(Finding::is_risk_to_data);
+        for risk in &risks {
+            if !self.0.iter().any(|reason| is_same(&reason.finding, risk)) {
+                self.0.push(EarlierReason { finding: risk.clone(), seen: survey.clone() });
+            }
+        }
+        self.0.sort_by_key(|reason| Reverse(reason.finding.severity));
+        !risks.is_empty()
+    }
+
     /// Drops the reasons whose causes these changes have removed. No survey may follow to show it.
     pub fn drop_repaired(&mut self, history: &[ActionReport]) {
         self.0.retain(|reason| !reason.was_repaired(history));

@@ -87,6 +87,10 @@ impl GuestWorld for LostWatch {
     }
 
     fn remove_outdated_records(&self, _: &Survey, _: SurveyLimits) {}
+    fn overlaps_outage(&self, work: impl FnOnce()) -> bool {
+        work();
+        false
+    }
     fn load_module(&self) {}
     fn unmap_leftovers(&self) {}
     fn hold_signals(&self) -> impl Sized {}

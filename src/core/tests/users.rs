@@ -643,6 +643,10 @@ impl GuestWorld for FadingGuest {
     fn survey_node(&self, _: &Survey) -> Result<Option<Survey>> {
         Ok(None)
     }
+    fn overlaps_outage(&self, work: impl FnOnce()) -> bool {
+        work();
+        false
+    }
     fn load_module(&self) {}
     fn unmap_leftovers(&self) {}
     fn lock(&self, _: &[Action], _: Duration) -> Result<(), ActionResult> {

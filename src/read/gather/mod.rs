@@ -1,5 +1,8 @@
 //! Builds a survey from Proxmox VE's config files, this node's kernel, and the Ceph clusters that
 //! hold the guest's disks. [`images`] creates it, and [`gather`] lists what is added to it.
+//!
+//! The callers check that /etc/pve was there all the time ([`crate::sys::pmxcfs`]), because they
+//! read more of it themselves.
 
 mod as_qemu;
 mod clusters;
@@ -33,7 +36,7 @@ use crate::read::{
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use crate::sys::time;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use std::time::Duration;
 
 /// Options for surveying several guests.
@@ -148,13 +151,6 @@ fn gather(
     // This also needs the holders of the mappings.
     watchers::add_watcher_facts(root, &image_users, &mut surveys, limit);
     qemu::add_qemu_facts(root, &mut surveys, limit);
-    // If `pve-cluster` has begun to restart meanwhile, ceph.conf and the keyrings have seemed to be
-    // missing. That says nothing about the guests, so the survey fails like one that begins now.
-    // This check comes last, because the later readings look into /etc/pve too.
-    //
-    // A restart that is already over is not noticed. A survey that reaches no cluster is too brief
-    // for that, but a second, slow cluster can keep it going (see "Limits" in docs/usage.md).
-    ensure!(root.has_pmxcfs(), root.pmxcfs_is_away());
     Ok((surveys, pools, fsids))
 }
 

@@ -40,10 +40,10 @@ pub struct PinnedConfig {
 }
 
 impl PinnedConfig {
-    /// Returns `None` if they cannot be read, and for a container, whose start reads both again.
-    pub fn of_vm(root: &Root, vmid: u32, start: WhichStart) -> Option<Self> {
-        let (guest, storages) = load_for(root, vmid, start).ok()?;
-        (guest.kind == Kind::Qemu).then_some(Self { guest, storages })
+    /// Returns `None` for a container, whose start reads both again.
+    pub fn of_vm(root: &Root, vmid: u32, start: WhichStart) -> Result<Option<Self>> {
+        let (guest, storages) = load_for(root, vmid, start)?;
+        Ok((guest.kind == Kind::Qemu).then_some(Self { guest, storages }))
     }
 }
 

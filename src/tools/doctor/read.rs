@@ -40,6 +40,7 @@ use crate::read::pve::{guest, ha_rules, qemu, snippet};
 use crate::settings::policy::Policy;
 use crate::settings::{GuestSettings, Settings};
 use crate::sys::parallel::{beside, for_each};
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::process::{self, Outcome, find};
 use crate::sys::root::Root;
 use crate::tools::doctor::facts::{
@@ -404,9 +405,10 @@ fn survey_guests_with(
         let on_image = &|| ();
         let options =
             SurveyOptions { config, index, list: false, changes: false, limit, on_image, off };
-        Ok(survey_guests(root, guests, &options)?.0)
+        Ok(survey_guests(root, guests.clone(), &options)?.0)
     };
-    survey().map_err(|error| Failure::new("check the guests", error_text(&error)))
+    read_without_outage(root, Duration::ZERO, survey)
+        .map_err(|error| Failure::new("check the guests", error_text(&error)))
 }
 
 type LoadedGuests = Reading<Vec<Result<Guest, (u32, String)>>>;

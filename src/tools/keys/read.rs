@@ -17,6 +17,7 @@ use crate::read::pve::node::{all_guests, node_name};
 use crate::read::pve::sections::{Section, sections};
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::sys::limited_read::read_config;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::root::Root;
 use crate::tools::keys::ceph_users::{ClusterUsers, Fingerprints, read_fingerprints, read_users};
 use crate::tools::keys::facts::nodes::{Answers, NodeUse, ask_nodes, unasked};
@@ -121,17 +122,18 @@ fn read_disks(
     }
     let images = guests.iter().map(|guest| guest.disks.len()).sum::<usize>();
     let limit = limit + PER_IMAGE * u32::try_from(images).unwrap_or(u32::MAX);
-    let index = Index::read(root, config)?;
-    let survey_options = SurveyOptions {
-        config,
-        index: &index,
-        list: false,
-        changes: false,
-        limit,
-        on_image: &|| (),
-        off: &|_, _| false,
-    };
-    let (surveys, ..) = survey_guests(root, guests, &survey_options)?;
+    let (surveys, ..) = read_without_outage(root, Duration::ZERO, || {
+        let survey_options = SurveyOptions {
+            config,
+            index: &Index::read(root, config)?,
+            list: false,
+            changes: false,
+            limit,
+            on_image: &|| (),
+            off: &|_, _| false,
+        };
+        survey_guests(root, guests.clone(), &survey_options)
+    })?;
     if let Some(nodes) = nodes {
         let new = Err(unasked("it is new"));
         let node = |survey: &Survey| nodes.get(&survey.guest.node).unwrap_or(&new);

@@ -22,6 +22,7 @@ use crate::read::pve::storage::{self, StorageConfig};
 use crate::report::json;
 use crate::sys::boot::Boot;
 use crate::sys::parallel::for_each;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time::now;
@@ -191,11 +192,13 @@ fn survey_node(
     // Read these before the nodes are asked, so that a reservation made during the survey is
     // noticed before we write ours.
     let reservations = reboot_reservation::read_reservations(root)?;
-    let nodes = command::asked(root, &[])?;
-    // Nodes are asked in batches, each of which may take the whole limit.
-    let batches = u32::try_from(nodes.len().div_ceil(PARALLEL)).unwrap_or(u32::MAX).max(1);
-    let limit = NODE_LIMIT.min(deadline.left() / batches);
-    let (rows, columns) = command::rehearse_starts(root, &nodes, limit, PARALLEL)?;
+    let (rows, columns) = read_without_outage(root, Duration::ZERO, || {
+        let nodes = command::asked(root, &[])?;
+        // Nodes are asked in batches, each of which may take the whole limit.
+        let batches = u32::try_from(nodes.len().div_ceil(PARALLEL)).unwrap_or(u32::MAX).max(1);
+        let limit = NODE_LIMIT.min(deadline.left() / batches);
+        command::rehearse_starts(root, &nodes, limit, PARALLEL)
+    })?;
     // A migration may begin while the nodes are asked, so this comes after them. It may take
     // minutes, so it comes before HA and Ceph, whose answers must be fresh.
     let tasks = list_tasks(TASKS_LIMIT.min(deadline.left()));

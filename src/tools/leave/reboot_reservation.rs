@@ -5,7 +5,8 @@
 use crate::base::reading::Failure;
 use crate::journal::unrecorded::REBOOT_RESERVATIONS;
 use crate::sys::boot::Boot;
-use crate::sys::root::{PMXCFS_NOT_MOUNTED, Root};
+use crate::sys::pmxcfs::OutageCheck;
+use crate::sys::root::Root;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -48,6 +49,7 @@ impl RebootReservation {
 /// # Errors
 /// Fails if they cannot be read or /etc/pve is not mounted.
 pub fn read_reservations(root: &Root) -> Result<RebootReservations, Failure> {
+    let check = OutageCheck::begin(root);
     let mut reservations = RebootReservations::new();
     for node in root.names(REBOOT_RESERVATIONS)? {
         // A name with a leading dot is a file that another node is still writing.
@@ -58,10 +60,9 @@ pub fn read_reservations(root: &Root) -> Result<RebootReservations, Failure> {
             reservations.insert(node, serde_json::from_slice(&text).ok());
         }
     }
-    // Without pmxcfs, /etc/pve is empty, which does not mean that there are no reservations.
-    match root.has_pmxcfs() {
-        true => Ok(reservations),
-        false => Err(Failure::new(format!("read {REBOOT_RESERVATIONS}"), PMXCFS_NOT_MOUNTED)),
+    match check.end() {
+        Ok(()) => Ok(reservations),
+        Err(outage) => Err(Failure::new(format!("read {REBOOT_RESERVATIONS}"), outage.message)),
     }
 }
 
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_is_no_empty_list() {
-        assert!(read_reservations(&tree::<&str>(&[]).1).is_err(), "pmxcfs is not mounted");
+        let (_tree, root) = tree(&[("/var/lib/pve-cluster/config.db", "")]);
+        assert!(read_reservations(&root).is_err(), "pmxcfs is not mounted");
         let (_tree, root) = quorate_node();
         put(&root, "/etc/pve/rbd-preflight/leaving/pve2", "{");
         put(&root, "/etc/pve/rbd-preflight/leaving/.pve3.x", "");

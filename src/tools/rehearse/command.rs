@@ -5,12 +5,14 @@ use crate::base::reading::Failure;
 use crate::commands::cli::Rehearse;
 use crate::commands::print_exactly;
 use crate::commands::{check_here, guests};
+use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::node::many_guests::BulkSurveyOptions;
 use crate::read::pve::members::Members;
 use crate::read::pve::node::{GuestFile, all_guests, node_name, nodes};
 use crate::read::pve::{ha, peer_ssh};
 use crate::report::{json, many_guests};
 use crate::sys::parallel::for_each;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::process::{self, Outcome, Status};
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
@@ -28,9 +30,10 @@ const SSH_MARGIN: Duration = Duration::from_secs(15);
 pub fn rehearse(root: &Root, options: &Rehearse) -> Result<Exit> {
     let began = Instant::now();
     let at = time::now().as_secs();
-    let asked = asked(root, &options.node)?;
     let limit = Duration::from_secs(options.deadline);
-    let (mut rows, columns) = rehearse_starts(root, &asked, limit, options.parallel.into())?;
+    let (mut rows, columns) = read_without_outage(root, PMXCFS_WAIT, || {
+        rehearse_starts(root, &asked(root, &options.node)?, limit, options.parallel.into())
+    })?;
     let is_unmatched = |id: &&String| !rows.iter().any(|row| row.storages.contains(*id));
     if let Some(id) = options.filter.storage.as_ref().filter(is_unmatched) {
         guests::known_storage(root, id)?;

@@ -20,6 +20,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
+use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::flow::deadlines::TimeLimit;
 use crate::journal::permit::{ChangeGuard, Permit, Request};
 use crate::journal::run_lock::{LockName, RunLock, has_image, or_busy};
@@ -34,6 +35,7 @@ use crate::read::pve::qemu_block_graph::read_block_graph;
 use crate::read::pve::qmp::{ByQemu, Qmp, Question};
 use crate::read::pve::qmp_answers::{JobInfo, StatusInfo};
 use crate::read::qemu_headers::read_headers;
+use crate::sys::pmxcfs::retry_during_outage;
 use crate::sys::retry::until;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
@@ -95,7 +97,7 @@ impl RescueScene {
         let by_ceph =
             !matches!(step, RescueStep::Swap(_) | RescueStep::Resume | RescueStep::Unmap(_));
         let mut scene = if by_ceph || matches!(next, Some(RescueStep::Resume)) {
-            Self::take(session)?
+            retry_during_outage(PMXCFS_WAIT, || Self::take(session))?
         } else {
             self.again(session)?
         };
@@ -108,8 +110,7 @@ impl RescueScene {
 
     /// Rereads the node and QEMU, but keeps the earlier results from Ceph.
     fn again(self, session: &GuestSession) -> Result<Self> {
-        let survey = session
-            .resurvey_node(&self.survey)?
+        let survey = retry_during_outage(PMXCFS_WAIT, || session.resurvey_node(&self.survey))?
             .context("the guest's config has changed in the meantime")?;
         let mut scene = Self::of(session, survey)?;
         // QEMU names the files of its unused nodes only while the VM is paused.

@@ -5,6 +5,7 @@
 use crate::base::exit::Exit;
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::commands::cli::WatchOptions as Options;
+use crate::facts::ceph::cluster::NO_ANSWER;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest};
 use crate::facts::pve::qemu::QemuFacts;
@@ -15,9 +16,10 @@ use crate::read::pve::qemu_block_graph::OpenDrives;
 use crate::read::qemu_headers::{HEADERS_TIMEOUT, read_headers};
 use crate::read::settings::load_settings;
 use crate::report::json;
-use crate::settings::{Mode, Settings};
+use crate::settings::Settings;
 use crate::sys::exit::exit_process;
 use crate::sys::parallel::{AT_ONCE, for_each};
+use crate::sys::pmxcfs::{OutageCheck, read_without_outage};
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time;
@@ -176,8 +178,14 @@ impl WatchService {
     }
 
     fn look(&mut self) {
-        self.look_at_node(&self.unopened_disks());
+        let unopened =
+            read_without_outage(&self.root, Duration::ZERO, || Ok(self.unopened_disks()));
+        self.look_at_node(&unopened.unwrap_or_default());
+        let check = OutageCheck::begin(&self.root);
         let mut looks = self.ask_clusters();
+        if check.end().is_err() {
+            looks.retain(is_from_ceph);
+        }
         for look in &mut looks {
             self.other_programs.leave_out(&self.root, &self.watch, look);
         }
@@ -201,15 +209,12 @@ impl WatchService {
     }
 
     fn look_at_node(&mut self, unopened: &[RunningDisk]) {
-        let settings = self.read_settings();
-        let mode_of = |guest: &Guest, disk: &Disk| {
-            settings.known().map_or(Mode::Check, |settings| {
-                let storages = guest.disks.iter().map(|disk| &disk.storage);
-                settings.for_guest(guest.vmid, storages).disk(&disk.storage).mode
-            })
-        };
-        let Running { mut look, clusters } =
-            read::look_at_running_guests(&self.root, settings.failure(), &mode_of);
+        let root = self.root.clone();
+        let running = read_without_outage(&root, Duration::ZERO, || Ok(self.read_running_guests()));
+        let Running { mut look, clusters } = running.unwrap_or_else(|outage| {
+            let failure = Failure::new("read the guests", outage.to_string());
+            Running::unknown(&root, failure.on(Origin::Own))
+        });
         if let Some(clusters) = clusters {
             self.keep(clusters);
         }
@@ -218,6 +223,17 @@ impl WatchService {
         }
         let events = self.watch.node(time::since_boot(), look);
         self.tell(&events);
+    }
+
+    fn read_running_guests(&mut self) -> Running {
+        let settings = match self.read_settings() {
+            Reading::Known(settings) => settings,
+            Reading::Unknown(failure) => return Running::unknown(&self.root, failure),
+        };
+        read::look_at_running_guests(&self.root, &|guest: &Guest, disk: &Disk| {
+            let storages = guest.disks.iter().map(|disk| &disk.storage);
+            settings.for_guest(guest.vmid, storages).disk(&disk.storage).mode
+        })
     }
 
     /// Returns the disks without a watch that are only in their VM's config, and not in its QEMU.
@@ -329,6 +345,12 @@ impl WatchService {
             metrics.write(&report::metrics(&node, standing, disks, metrics.looked_at));
         }
     }
+}
+
+/// Whether a cluster has answered or was silent. Any other failure may come from a ceph.conf or a
+/// keyring that could not be read.
+fn is_from_ceph(look: &ClusterLook) -> bool {
+    look.answer.failure().is_none_or(|failure| failure.is_one_of(&NO_ANSWER))
 }
 
 /// Batches the kernel log lines that follow `first`. Returns `None` if the service is stopping.

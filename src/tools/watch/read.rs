@@ -25,23 +25,27 @@ pub struct Running {
     pub clusters: Option<ClusterConnections>,
 }
 
+impl Running {
+    /// Reads only the kernel's mappings, because this failure hides the guests.
+    pub fn unknown(root: &Root, failure: Failure) -> Self {
+        let look = NodeLook { guests: Reading::Unknown(failure), mappings: sysfs::mappings(root) };
+        Self { look, clusters: None }
+    }
+}
+
 /// Returns the mode of a guest's disk.
 pub type ModeOf<'a> = &'a dyn Fn(&Guest, &Disk) -> Mode;
 
-/// Reads this node's state. `unknown` is the failure, if any, to determine which disks are
-/// excluded.
-pub fn look_at_running_guests(
-    root: &Root,
-    unknown: Option<&Failure>,
-    mode_of: ModeOf<'_>,
-) -> Running {
+/// Reads this node's state.
+pub fn look_at_running_guests(root: &Root, mode_of: ModeOf<'_>) -> Running {
     let mappings = sysfs::mappings(root);
-    let found = unknown.map_or_else(|| guests(root, mode_of), |failure| Err(failure.clone()));
-    let (guests, clusters) = match found {
-        Ok((guests, clusters)) => (Reading::Known(guests), Some(clusters)),
-        Err(failure) => (Reading::Unknown(failure), None),
-    };
-    Running { look: NodeLook { guests, mappings }, clusters }
+    match guests(root, mode_of) {
+        Ok((guests, clusters)) => {
+            let look = NodeLook { guests: Reading::Known(guests), mappings };
+            Running { look, clusters: Some(clusters) }
+        }
+        Err(failure) => Running::unknown(root, failure),
+    }
 }
 
 pub type ClusterConnections = BTreeMap<String, Result<Connection, Failure>>;

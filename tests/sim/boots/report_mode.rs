@@ -115,7 +115,7 @@ impl World for InstantNode<'_, '_> {
         Ok(())
     }
 
-    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
+    fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         self.0.check_disks(vmids)
     }
 

@@ -122,11 +122,11 @@ impl World for Process<'_> {
         }))
     }
 
-    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
+    fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         let limit = self.machine().scenario.settings.check_deadline;
         let disks = self.ask_ceph(vmids, limit);
         self.machine().check_wait_for_clients(&disks, self.time());
-        disks
+        Ok(disks)
     }
 
     fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {

@@ -14,6 +14,7 @@ use rbd_preflight::facts::ceph::cluster::ClusterFacts;
 use rbd_preflight::facts::ceph::image::{Flags, ImageFacts, ImageReading};
 use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::krbd::holders::{self, Holder};
+use rbd_preflight::facts::outage::Outage;
 use rbd_preflight::facts::previous_boot_clients;
 use rbd_preflight::facts::pve::guest::{Disk, Guest};
 use rbd_preflight::facts::run_id::LockHolder;
@@ -140,15 +141,19 @@ impl Tool<'_> {
         }
     }
 
+    pub fn has_etc_pve(&self) -> bool {
+        self.can_read(&self.p.machine(), Fact::Config, None)
+    }
+
     fn read_config(&self) -> Result<Guest> {
         self.p.step();
         meddle(self.p, self.node, self.vmid);
-        let is_readable = self.can_read(&self.p.machine(), Fact::Config, None);
+        let is_readable = self.has_etc_pve();
         if !is_readable {
             trace!(self.p, "cannot read the config");
             self.p.machine().note_failure(self.p.pid);
         }
-        ensure!(is_readable, "/etc/pve is empty");
+        ensure!(is_readable, Outage::new("/etc/pve is empty"));
         self.p.machine().note_config(self.p.pid, self.vmid);
         Ok(self.p.machine().guest_config(self.vmid))
     }
@@ -187,7 +192,17 @@ impl Tool<'_> {
                 run.filter(|pid| *pid != p.pid && watchers.is_some_and(|all| !all.is_empty()));
             disk.own_run = run.map(|pid| LockHolder { pid: pid as u32, vmid: None });
         }
-        Ok(if limit < settings.connect_timeout { survey.timeouts_are_ours() } else { survey })
+        drop(cluster);
+        if limit < settings.connect_timeout {
+            survey = survey.timeouts_are_ours();
+        }
+        if !self.has_etc_pve() {
+            trace!(p, "finds that /etc/pve has gone during the survey");
+            p.machine().note_failure(p.pid);
+            p.machine().outcome.count("surveys during which /etc/pve has gone");
+            return Err(Outage::new("/etc/pve is empty").during(Some(survey)).into());
+        }
+        Ok(survey)
     }
 
     pub fn read_node_again(&self, last: &Survey) -> Result<Option<Survey>> {

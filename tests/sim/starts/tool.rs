@@ -293,6 +293,11 @@ impl GuestWorld for Tool<'_> {
         self.read_node_again(last)
     }
 
+    fn overlaps_outage(&self, work: impl FnOnce()) -> bool {
+        work();
+        !self.has_etc_pve()
+    }
+
     fn load_module(&self) {}
 
     fn unmap_leftovers(&self) {
@@ -367,7 +372,9 @@ impl GuestWorld for Tool<'_> {
                 self.check_second_look(wait);
             }
             RunEvent::Changed(it) => trace!(p, "{}", it.result.of(&it.action.describe())),
-            RunEvent::Waits(_, longest) => trace!(p, "waits for up to {longest:.0?}"),
+            RunEvent::Waits(_, longest) | RunEvent::WaitsForFiles(_, longest) => {
+                trace!(p, "waits for up to {longest:.0?}")
+            }
             RunEvent::Diagnosed(..) | RunEvent::Planned(_) | RunEvent::NotChecked(_) => {}
         }
         p.machine().note_event(p.pid, event);

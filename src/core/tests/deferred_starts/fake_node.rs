@@ -167,9 +167,9 @@ impl World for FakeNode {
     fn units(&self) -> Result<Units> {
         Ok(self.units)
     }
-    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
+    fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         self.checked_guests.borrow_mut().push(vmids.to_vec());
-        vmids.iter().map(|vmid| (*vmid, self.check())).collect()
+        Ok(vmids.iter().map(|vmid| (*vmid, self.check())).collect())
     }
     fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {
         self.call(Fault::WriteNote)?;

@@ -3,6 +3,7 @@
 
 mod changes;
 mod log_lines;
+mod outages;
 mod surveys;
 mod waits;
 
@@ -74,6 +75,11 @@ struct Scripted {
     limits: RefCell<Vec<SurveyLimits>>,
     found: RefCell<Vec<Code>>,
     waits: RefCell<Vec<Duration>>,
+    file_waits: RefCell<Vec<Duration>>,
+    /// The reasons against the start, each time that they were reported.
+    reasons: RefCell<Vec<(Duration, Vec<Code>)>>,
+    /// How many plans are yet to overlap an outage of /etc/pve.
+    outages: Cell<usize>,
 }
 
 impl Scripted {
@@ -89,6 +95,9 @@ impl Scripted {
             limits: RefCell::default(),
             found: RefCell::default(),
             waits: RefCell::default(),
+            file_waits: RefCell::default(),
+            reasons: RefCell::default(),
+            outages: Cell::default(),
         }
     }
 
@@ -140,6 +149,11 @@ impl GuestWorld for Scripted {
         (self.state)(self.now()).map(Some)
     }
 
+    fn overlaps_outage(&self, work: impl FnOnce()) -> bool {
+        work();
+        self.outages.replace(self.outages.get().saturating_sub(1)) > 0
+    }
+
     fn load_module(&self) {
         self.note(Call::LoadModule);
     }
@@ -183,6 +197,11 @@ impl GuestWorld for Scripted {
         match event {
             RunEvent::Found(new) => self.found.borrow_mut().extend(new.iter().map(|it| it.code)),
             RunEvent::Waits(_, longest) => self.waits.borrow_mut().push(longest),
+            RunEvent::WaitsForFiles(_, longest) => self.file_waits.borrow_mut().push(longest),
+            RunEvent::Reasons(reasons) => {
+                let codes = reasons.iter().map(|reason| reason.code).collect();
+                self.reasons.borrow_mut().push((self.now(), codes));
+            }
             _ => {}
         }
     }

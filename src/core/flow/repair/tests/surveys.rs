@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::base::reading::{Failure, Reading};
-use crate::diagnose::start_verdict::Verdict;
 use crate::facts::boot::Starter;
 use crate::tests::values::map_neighbour;
 
@@ -18,12 +17,12 @@ fn without_ceph() -> Survey {
 fn calls_around(world: &Scripted, change: Change, age: u64) -> Vec<Call> {
     let policy = before_start();
     let mut run = world.new_run(&policy);
-    run.survey().unwrap();
+    run.survey(&mut CheckProgress::default()).unwrap();
     world.calls.take();
     world.sleep(seconds(age));
     run.make(&[action("a", change)], &RepairFindings(&policy));
-    run.survey().unwrap();
-    run.survey().unwrap();
+    run.survey(&mut CheckProgress::default()).unwrap();
+    run.survey(&mut CheckProgress::default()).unwrap();
     world.calls.take()
 }
 
@@ -58,45 +57,6 @@ fn the_images_are_read_again_if_a_device_has_been_unmapped_since() {
         calls_around(&world, MAP, 1)[1]
     };
     assert_eq!([second_call(9), second_call(1)], [Call::Change, Call::Survey]);
-}
-
-#[test]
-fn only_the_hook_waits_for_etc_pve_and_not_for_long() {
-    let outcome = |trigger, readable_from| {
-        let world = Scripted::new(move |now| {
-            anyhow::ensure!(now >= seconds(readable_from), "/etc/pve is not mounted");
-            Ok(sample_survey())
-        });
-        let is_checked = world.new_run(&before_start().on(trigger)).repair(Patience::Brief).is_ok();
-        (is_checked, world.now())
-    };
-    assert_eq!(outcome(Trigger::BeforeStart, 3), (true, seconds(3)));
-    assert_eq!(outcome(Trigger::BeforeStart, 60), (false, PMXCFS_WAIT));
-    assert_eq!(outcome(Trigger::ByHand, 3), (false, Duration::ZERO));
-}
-
-#[test]
-fn the_wait_for_etc_pve_begins_when_a_slow_survey_has_failed() {
-    let mut world = Scripted::new(|now| {
-        anyhow::ensure!(now != PMXCFS_WAIT, "/etc/pve is not mounted");
-        Ok(sample_survey())
-    });
-    world.survey_takes = PMXCFS_WAIT;
-    assert!(world.new_run(&before_start()).repair(Patience::Brief).is_ok());
-}
-
-#[test]
-fn a_later_check_waits_for_etc_pve_too_and_finds_the_second_writer() {
-    let world = Scripted::new(|now| {
-        if now == Duration::ZERO {
-            let mut survey = sample_survey();
-            image(&mut survey, LIBRBD).watchers = unread();
-            return Ok(survey);
-        }
-        anyhow::ensure!(now >= seconds(3), "/etc/pve is not mounted");
-        Ok(watched())
-    });
-    assert_eq!(world.repair(&before_start()).verdict(), Verdict::Refused);
 }
 
 #[test]

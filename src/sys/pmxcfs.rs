@@ -1,0 +1,217 @@
+//! The rule for an outage of /etc/pve, and the only code that notices one.
+//!
+//! /etc/pve is served by pmxcfs. While `pve-cluster` restarts, the directory is empty. After pmxcfs
+//! has crashed, every access fails, except that the kernel answers `stat` from its cache for up to
+//! a second. Either way, guests, settings, ceph.conf and the keyrings seem to be missing, also to
+//! librados and `rbd`.
+//!
+//! # The rule
+//!
+//! 1. **A reading that overlapped an outage proves nothing about what is missing,** even if the
+//!    outage is over by its end. Its result is replaced by the error [`Outage`], so it causes no
+//!    refusal, alarm or repair, and replaces nothing that is stored. A caller that has time reads
+//!    again ([`read_without_outage`]). A change that has failed during an outage is planned again.
+//! 2. **A risk to data that such a reading has seen stands,** until it is repaired or read as gone.
+//!    The error carries the survey for that purpose alone ([`crate::flow::repair`]).
+//! 3. **Before a start, the hook waits up to 15 s for /etc/pve.** In `mode: report` and for a
+//!    migration, it waits only to find the guest's own script. In its other phases, it never waits.
+//!
+//! So wrap a whole reading in [`read_without_outage`] or an [`OutageCheck`], and do not guard the
+//! single files in it.
+//!
+//! # How an outage is noticed
+//!
+//! pmxcfs's start time is read before and after the reading. It has whole seconds, which is enough,
+//! because a new pmxcfs answers nothing in its first second (`cfs_loop_start_worker`). The mount's
+//! ID and device number would not do, since the next mount gets the same ones.
+//!
+//! **Never keep a file in /etc/pve open to notice an outage.** After a crash, pmxcfs cannot remove
+//! its old mount while a file there is open, and so cannot start again.
+
+use crate::facts::outage::Outage;
+use crate::sys::limited_read::read_config;
+use crate::sys::retry::until_ok;
+use crate::sys::root::Root;
+use anyhow::Result;
+use std::io::ErrorKind::{NotFound, PermissionDenied};
+use std::time::Duration;
+
+/// pmxcfs generates this file for each read, so no cache answers in its place.
+const VERSION_FILE: &str = "/etc/pve/.version";
+const RESTARTED: &str = "pmxcfs (pve-cluster.service) has restarted while /etc/pve was being read";
+
+#[derive(Debug, PartialEq, Eq)]
+enum Pmxcfs {
+    Away,
+    /// It answers, with the line of [`VERSION_FILE`] that has its start time. There is no such line
+    /// for a user who may not read that file, or in a plain directory tree.
+    Serving(Option<String>),
+}
+
+impl Pmxcfs {
+    fn ask(root: &Root) -> Self {
+        match read_config(root.path(VERSION_FILE)) {
+            Ok(bytes) => {
+                let text = String::from_utf8_lossy(&bytes);
+                let line = text.lines().find(|line| line.contains("\"starttime\""));
+                Self::Serving(line.map(str::to_owned))
+            }
+            Err(error) if matches!(error.kind(), NotFound | PermissionDenied) => {
+                // A machine without Proxmox VE has nothing that could be away.
+                if root.has_pmxcfs() || root.is_pve() == Ok(false) {
+                    Self::Serving(None)
+                } else {
+                    Self::Away
+                }
+            }
+            Err(_) => Self::Away,
+        }
+    }
+}
+
+/// Notices an outage between its beginning and its end.
+#[must_use = "only `end` says whether there was an outage"]
+pub struct OutageCheck<'a> {
+    root: &'a Root,
+    before: Pmxcfs,
+}
+
+impl<'a> OutageCheck<'a> {
+    /// Begins a check around work that is done even while /etc/pve is away.
+    pub fn begin(root: &'a Root) -> Self {
+        Self { root, before: Pmxcfs::ask(root) }
+    }
+
+    /// Begins a check around a reading that is pointless while /etc/pve is away.
+    pub fn begin_if_mounted(root: &'a Root) -> Result<Self, Outage> {
+        let check = Self::begin(root);
+        if check.before == Pmxcfs::Away {
+            return Err(Outage::new(root.pmxcfs_is_away()));
+        }
+        Ok(check)
+    }
+
+    /// Fails if /etc/pve was away at any time since the beginning.
+    pub fn end(self) -> Result<(), Outage> {
+        match Pmxcfs::ask(self.root) {
+            Pmxcfs::Away => Err(Outage::new(self.root.pmxcfs_is_away())),
+            now if now == self.before => Ok(()),
+            Pmxcfs::Serving(_) => Err(Outage { is_over: true, ..Outage::new(RESTARTED) }),
+        }
+    }
+}
+
+/// Returns the result of a call of `read` that no outage has overlapped. If /etc/pve goes during
+/// the first call, this waits up to `wait` for its return, and reads again.
+///
+/// # Errors
+/// The error of `read`, or [`Outage`] if /etc/pve is away to begin with, or does not return.
+pub fn read_without_outage<T>(
+    root: &Root,
+    wait: Duration,
+    mut read: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    let check = OutageCheck::begin_if_mounted(root)?;
+    let result = read();
+    if check.end().is_ok() {
+        return result;
+    }
+    retry_during_outage(wait, || {
+        let check = OutageCheck::begin_if_mounted(root)?;
+        let result = read();
+        check.end()?;
+        result
+    })
+}
+
+/// Repeats `attempt` for up to `wait`, as long as it fails with [`Outage`].
+pub fn retry_during_outage<T>(wait: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    until_ok(wait, || match attempt() {
+        Err(error) if error.is::<Outage>() => Err(error),
+        result => Ok(result),
+    })?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{make_unreadable, put, tree};
+    use anyhow::bail;
+
+    fn start(root: &Root, at: u32, guest_list: u32) {
+        let text = format!("{{\n\"starttime\": {at},\n\"vmlist\": {guest_list},\n}}\n");
+        put(root, VERSION_FILE, text);
+        put(root, "/etc/pve/nodes/pve1/x", "");
+    }
+
+    fn stop(root: &Root) {
+        std::fs::remove_dir_all(root.path("/etc/pve")).unwrap();
+    }
+
+    fn node() -> (tempfile::TempDir, Root) {
+        let (directory, root) = tree(&[("/var/lib/pve-cluster/config.db", "")]);
+        start(&root, 100, 1);
+        (directory, root)
+    }
+
+    /// Returns whether the outage is over, or `None` if none is noticed.
+    fn noticed(meanwhile: impl FnOnce(&Root)) -> Option<bool> {
+        let (_directory, root) = node();
+        let check = OutageCheck::begin(&root);
+        meanwhile(&root);
+        check.end().err().map(|outage| outage.is_over)
+    }
+
+    #[test]
+    fn an_outage_is_noticed_whether_it_lasts_or_is_over() {
+        assert_eq!(noticed(stop), Some(false));
+        assert_eq!(noticed(|root| start(root, 101, 1)), Some(true));
+        // After a crash, /etc/pve/nodes may still seem to exist.
+        assert_eq!(noticed(|root| make_unreadable(root, VERSION_FILE)), Some(false));
+    }
+
+    #[test]
+    fn a_change_of_the_files_is_no_outage_and_neither_is_a_machine_without_proxmox_ve() {
+        assert_eq!(noticed(|root| start(root, 100, 2)), None);
+        let (_directory, root) = tree::<&str>(&[]);
+        assert!(OutageCheck::begin_if_mounted(&root).unwrap().end().is_ok());
+    }
+
+    #[test]
+    fn an_outage_that_has_begun_earlier_counts_too() {
+        let (_directory, root) = node();
+        stop(&root);
+        assert!(OutageCheck::begin_if_mounted(&root).is_err());
+        let check = OutageCheck::begin(&root);
+        start(&root, 101, 1);
+        assert!(check.end().is_err());
+    }
+
+    #[test]
+    fn an_interrupted_reading_is_repeated_and_any_other_error_is_not() {
+        let (_directory, root) = node();
+        let mut calls = 0;
+        let result = read_without_outage(&root, Duration::ZERO, || {
+            calls += 1;
+            start(&root, 101, 1);
+            Ok(calls)
+        });
+        assert_eq!(result.unwrap(), 2);
+
+        let result: Result<()> = read_without_outage(&root, Duration::from_secs(1), || {
+            calls += 1;
+            bail!("there is no such guest")
+        });
+        assert_eq!((result.unwrap_err().is::<Outage>(), calls), (false, 3));
+    }
+
+    #[test]
+    fn a_reading_has_no_result_if_etc_pve_does_not_return() {
+        let (_directory, root) = node();
+        let result = read_without_outage(&root, Duration::from_millis(200), || {
+            stop(&root);
+            Ok(())
+        });
+        assert!(result.unwrap_err().is::<Outage>());
+    }
+}
