@@ -101,6 +101,11 @@ impl<'a> OutageCheck<'a> {
     }
 }
 
+/// Fails if /etc/pve is away right now.
+pub fn ensure_mounted(root: &Root) -> Result<(), Outage> {
+    OutageCheck::begin_if_mounted(root).map(drop)
+}
+
 /// Returns the result of a call of `read` that no outage has overlapped. If /etc/pve goes during
 /// the first call, this waits up to `wait` for its return, and reads again.
 ///

@@ -7,6 +7,7 @@ use crate::journal::permit::Permit;
 use crate::journal::unrecorded::{self, OwnFile};
 use crate::legacy::own_script_files;
 use crate::sys::limited_read::read_config;
+use crate::sys::pmxcfs::ensure_mounted;
 use crate::sys::root::Root;
 use crate::sys::write::{unsynced, whole};
 use std::fs::{File, OpenOptions, Permissions};
@@ -37,6 +38,8 @@ pub fn write_own_file(root: &Root, permit: &Permit<OwnFile>, text: &[u8]) -> Res
         | OwnFile::AttachRecord { .. }
         | OwnFile::NotedHookscript { .. }
         | OwnFile::NotedSnapshots { .. } => {
+            // pmxcfs refuses to start if anything has been put into the unmounted /etc/pve.
+            ensure_mounted(root).map_err(Error::other)?;
             std::fs::create_dir_all(directory)?;
             whole(&file, UNFINISHED, text, |_| Ok(()))
         }
@@ -161,6 +164,15 @@ fn no_file() -> Error {
 mod tests {
     use super::*;
     use crate::testing::tree;
+
+    #[test]
+    fn nothing_is_left_in_an_unmounted_etc_pve_that_would_keep_pmxcfs_from_starting() {
+        let (_tree, root) = tree(&[("/var/lib/pve-cluster/config.db", "")]);
+        std::fs::create_dir_all(root.path("/etc/pve")).unwrap();
+        let permit = Permit::for_own_file(OwnFile::AttachRecord { vmid: 516 });
+        assert!(write_own_file(&root, &permit, b"{}").is_err());
+        assert_eq!(std::fs::read_dir(root.path("/etc/pve")).unwrap().count(), 0);
+    }
 
     #[test]
     fn the_name_of_a_node_leads_to_no_other_file() {
