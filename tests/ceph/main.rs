@@ -20,6 +20,7 @@ mod defaults;
 mod doctor;
 mod ending;
 mod endurance;
+mod etc_pve;
 mod examples;
 mod exit;
 mod faults;

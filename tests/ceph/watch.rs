@@ -116,12 +116,16 @@ impl Watcher {
         lines.map(str::to_owned).collect()
     }
 
-    /// Returns the events reported so far with this code.
-    pub fn told(&self, code: &str) -> Vec<Value> {
+    /// Returns the events reported so far.
+    pub fn events(&self) -> Vec<Value> {
         let text = std::fs::read_to_string(&self.out).unwrap();
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
-        let events = whole.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-        events.filter(|event| event["code"] == code).collect()
+        whole.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    /// Returns those with this code.
+    pub fn told(&self, code: &str) -> Vec<Value> {
+        self.events().into_iter().filter(|event| event["code"] == code).collect()
     }
 
     /// Waits until the watcher has reported `times` events with this code, counting both the start

@@ -1,0 +1,61 @@
+//! Outages of /etc/pve at every moment of a run. `src/sys/pmxcfs.rs` has the rule that they test.
+//! Each scenario returns the faults that its sweep has found.
+
+mod hook;
+mod others;
+mod pmxcfs;
+mod sweep;
+
+use sweep::{Extent, Fault};
+
+/// Settings with which a busy machine causes no timeout, and a second writer is refused at once.
+const SETTINGS: &str = "connect_timeout: 60\ncheck_deadline: 60\nwatcher_grace: 1\n";
+
+type Scenario = fn(Extent) -> Vec<String>;
+
+const OF_THE_HOOK: [Scenario; 5] = [
+    hook::healthy_guest,
+    hook::second_writer,
+    hook::own_script,
+    hook::script_of_the_first_release,
+    hook::mode_report,
+];
+const OF_THE_SERVICES: [Scenario; 4] =
+    [others::watcher, others::metrics, others::rehearsal, others::deferred_starts];
+
+fn assert_no_faults(scenarios: &[Scenario], extent: Extent) {
+    let faults = Vec::from_iter(scenarios.iter().flat_map(|scenario| scenario(extent)));
+    assert!(faults.is_empty(), "{}", faults.join("\n\n"));
+}
+
+/// Fails with the fault `what`, unless all is right.
+fn require(is_right: bool, what: &'static str, output: &str) -> Result<(), Fault> {
+    if is_right { Ok(()) } else { Err(Fault { what, output: output.to_owned() }) }
+}
+
+#[test]
+fn a_brief_outage_changes_no_answer_of_the_hook() {
+    assert_no_faults(&OF_THE_HOOK, Extent::Sample);
+}
+
+#[test]
+fn a_second_writer_that_an_interrupted_survey_has_seen_stops_the_start() {
+    assert_no_faults(&[hook::second_writer], Extent::LongFrom(hook::READ_AFTER_THE_IMAGES));
+}
+
+#[test]
+fn a_brief_outage_leaves_no_features_off() {
+    assert_no_faults(&[others::feature_reset], Extent::Sample);
+}
+
+#[test]
+fn a_brief_outage_makes_no_service_report_or_store_something_false() {
+    assert_no_faults(&OF_THE_SERVICES, Extent::Sample);
+}
+
+#[test]
+#[ignore = "takes 20 minutes"]
+fn no_outage_at_any_access_breaks_the_rule() {
+    let all = [&OF_THE_HOOK[..], &[others::feature_reset], &OF_THE_SERVICES].concat();
+    assert_no_faults(&all, Extent::Whole);
+}
