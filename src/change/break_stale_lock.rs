@@ -159,6 +159,7 @@ impl LockBreaker {
     /// The final check before the change, on the newly opened image and its current watchers.
     /// Returns whether the dead owner is still listed as a watcher.
     fn judge(&self, image: &Image, own_id: u64) -> Result<bool, NotBroken> {
+        // `verdict` would also refuse an empty answer for the features or the lock.
         let features =
             image.features().map_err(|errno| self.failed("read the features of", errno))?;
         let lock = read_lock(self.spec(), image).map_err(NotBroken::Failed)?;

@@ -23,6 +23,7 @@ mod endurance;
 mod etc_pve;
 mod examples;
 mod exit;
+mod failed_reads;
 mod faults;
 mod findings;
 mod fleet;

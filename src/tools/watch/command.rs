@@ -286,7 +286,7 @@ impl WatchService {
                 Reading::Known(settings)
             }
             Err(error) => {
-                let failure = Failure::new("read the settings", format!("{error:#}"));
+                let failure = Failure::new("tell which disks to watch", format!("{error:#}"));
                 Reading::Unknown(failure.on(Origin::Own))
             }
         }

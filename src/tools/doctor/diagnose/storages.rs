@@ -32,8 +32,7 @@ fn of_storages(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     let storages = match &facts.storages {
         Reading::Known(storages) => storages,
         Reading::Unknown(failure) => {
-            let detail = format!("storage.cfg was not read: {failure}");
-            return vec![DoctorCheck::unknown("storages", detail)];
+            return vec![DoctorCheck::unknown("storages", failure.to_string())];
         }
     };
     if storages.is_empty() {
