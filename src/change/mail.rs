@@ -1,4 +1,4 @@
-//! The services' notifications: mail, and the metrics file for node_exporter.
+//! Hands the services' mail to this node's mail transfer agent.
 
 pub use crate::change::permitted::SENDMAIL;
 

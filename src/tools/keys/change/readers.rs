@@ -23,16 +23,26 @@ struct KeyringReader {
     connection: Connection,
 }
 
+/// Whether a reader looks for its key in a file, or would if the file existed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadsFile {
+    Yes,
+    No,
+    Unknown,
+}
+
 impl KeyringReader {
-    /// Whether it reads the file, or would if the file existed. `None` if that is unknown.
-    fn reads(&self, file: &str) -> Option<bool> {
+    fn reads(&self, file: &str) -> ReadsFile {
         let paths = match qemu_keyring::source(&self.connection) {
             Some(KeySetting::Files(paths)) => paths,
-            Some(KeySetting::Unknown) => return None,
-            Some(KeySetting::Conf) | None => return Some(false),
+            Some(KeySetting::Unknown) => return ReadsFile::Unknown,
+            Some(KeySetting::Conf) | None => return ReadsFile::No,
         };
-        let first = paths.iter().find(|path| *path == file || Path::new(path).exists());
-        Some(first.is_some_and(|path| is_same_file(path, file)))
+        // Ceph reads only the first file that exists.
+        match paths.iter().find(|path| *path == file || Path::new(path).exists()) {
+            Some(first) if is_same_file(first, file) => ReadsFile::Yes,
+            _ => ReadsFile::No,
+        }
     }
 
     fn has_conf_of(&self, storage: &KeyStorage<'_>) -> bool {
@@ -42,15 +52,42 @@ impl KeyringReader {
 
     /// Whether it is known to connect to the storage's cluster.
     fn is_in_cluster_of(&self, storage: &KeyStorage<'_>) -> bool {
-        let (one, other) = (&self.connection, &storage.own);
-        let keyring = |of: &Connection| read_config(of.keyring.as_ref()?).ok();
+        if self.has_conf_of(storage) {
+            return true;
+        }
         // A storage's `monhost` overrides its ceph.conf, so the fsid there proves nothing.
-        let is_same = || match self.storage {
-            Some(_) => has_same_key(&keyring(one)?, &keyring(other)?, &one.user),
-            None => Some(fsid(one)? == fsid(other)?),
-        };
-        self.has_conf_of(storage) || is_same() == Some(true)
+        if self.storage.is_some() {
+            return share_key(&self.connection, &storage.own);
+        }
+        let Some(own) = fsid(&storage.own) else { return false };
+        fsid(&self.connection) == Some(own)
     }
+
+    /// Whether it may lose its key if the user's key for this storage is written to the file.
+    fn is_affected_by(&self, storage: &KeyStorage<'_>, user: &str, file: &str) -> bool {
+        let reads = self.reads(file);
+        if reads == ReadsFile::No {
+            return false;
+        }
+        if self.connection.user != user {
+            // A new file would hide the one that follows it in the reader's list.
+            let has_keyring = qemu_keyring::file(&self.connection).is_some();
+            return reads == ReadsFile::Yes && has_keyring && !Path::new(file).exists();
+        }
+        // A ceph.conf that names the storage's own keyring is meant for the storage's cluster. So
+        // only the VMs of a storage count for that file, and only if they are known to read it.
+        if file == storage.keyring && (self.storage.is_none() || reads == ReadsFile::Unknown) {
+            return false;
+        }
+        !self.is_in_cluster_of(storage)
+    }
+}
+
+/// Whether both keyrings are known to have the same key for the first connection's user.
+fn share_key(one: &Connection, other: &Connection) -> bool {
+    let (Some(first), Some(second)) = (&one.keyring, &other.keyring) else { return false };
+    let (Ok(first), Ok(second)) = (read_config(first), read_config(second)) else { return false };
+    has_same_key(&first, &second, &one.user) == Some(true)
 }
 
 fn fsid(connection: &Connection) -> Option<String> {
@@ -97,27 +134,23 @@ pub fn may_be_read(
     is_conf_redirected: bool,
 ) -> bool {
     let Ok(all) = readers(storage, user) else { return true };
-    let mut left = all.iter().filter(|reader| !(is_conf_redirected && reader.has_conf_of(storage)));
-    left.any(|reader| reader.connection.user == user && reader.reads(file) != Some(false))
+    for reader in all {
+        if is_conf_redirected && reader.has_conf_of(storage) {
+            continue;
+        }
+        if reader.connection.user == user && reader.reads(file) != ReadsFile::No {
+            return true;
+        }
+    }
+    false
 }
 
 /// Refuses to write the user's key into a file in which something else looks for another key.
 pub fn refuse_if_shared(storage: &KeyStorage<'_>, user: &str, file: &str) -> Result<()> {
-    let is_affected = |reader: &KeyringReader| {
-        let reads = reader.reads(file);
-        if reader.connection.user != user {
-            // A new file would hide the one that follows it in the reader's list.
-            let present = qemu_keyring::file(&reader.connection);
-            return reads == Some(true) && present.is_some() && !Path::new(file).exists();
-        }
-        // A ceph.conf that names the storage's own keyring is meant for the storage's cluster.
-        let counts = match file == storage.keyring {
-            true => reader.storage.is_some() && reads == Some(true),
-            false => reads != Some(false),
-        };
-        counts && !reader.is_in_cluster_of(storage)
+    let mut all = readers(storage, user)?.into_iter();
+    let Some(reader) = all.find(|reader| reader.is_affected_by(storage, user, file)) else {
+        return Ok(());
     };
-    let Some(reader) = readers(storage, user)?.into_iter().find(is_affected) else { return Ok(()) };
     let Connection { conf, user, keyring, .. } = reader.connection;
     let (who, conf, keyring) = match reader.storage {
         Some(id) => {
