@@ -70,8 +70,9 @@ fn find_disks(root: &Root, vmid: u32) -> Result<(Vec<String>, Vec<TrashedDisk>)>
     let mut trashed = BTreeMap::new();
     for section in config.rbd.iter().filter(|section| section.is_on(&node)) {
         let Ok(connection) = connection(root, section) else { continue };
-        let options = connection.mon_host.as_ref().map(|_| connection.options());
-        let rbd = Command::new("rbd").args(options.unwrap_or_default()).display();
+        let needs_options = connection.mon_host.is_some() || connection.needs_conf_option;
+        let options = if needs_options { connection.options() } else { Vec::new() };
+        let rbd = Command::new("rbd").args(options).display();
         let place = ConnectedPool {
             connection,
             pool: section.pool.clone(),

@@ -74,4 +74,5 @@ mod two_clusters;
 mod undo;
 mod unfinished;
 mod watch;
+mod without_conf;
 mod worth;

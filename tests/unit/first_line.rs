@@ -121,7 +121,7 @@ fn a_failed_unit_is_reset_before_it_is_started_and_no_external_one_is_assumed() 
 fn every_command_for_the_own_cluster_names_its_conf_if_the_node_has_no_default() {
     for case in cases() {
         let mut survey = case.survey(&base());
-        if survey.storages.values().any(|storage| storage.section.monhost.is_some()) {
+        if survey.storages.values().any(|storage| storage.connection.mon_host.is_some()) {
             continue;
         }
         for storage in survey.storages.values_mut() {
@@ -141,6 +141,28 @@ fn every_command_for_the_own_cluster_names_its_conf_if_the_node_has_no_default()
             }
         }
     }
+}
+
+#[test]
+fn every_ceph_command_for_an_external_cluster_names_a_conf_if_the_node_has_none() {
+    let mut commands = 0;
+    for (case, user) in cases().iter().flat_map(|case| [(case, "admin"), (case, "vms")]) {
+        let mut survey = case.survey(&base());
+        for storage in survey.storages.values_mut() {
+            storage.section.monhost = Some("127.0.0.9".to_owned());
+            storage.connection.mon_host = Some("127.0.0.9".to_owned());
+            storage.connection.user = user.to_owned();
+            storage.connection.conf = None;
+            storage.connection.needs_conf_option = true;
+        }
+        for finding in rbd_preflight::diagnose::diagnose(&survey, &case.policy(&survey)) {
+            let lines = finding.remedy.commands.iter().map(ToString::to_string);
+            let advice = lines.fold(finding.remedy.text.clone(), |all, line| all + " " + &line);
+            assert!(!advice.contains("ceph -m"), "{}: {advice}", case.name);
+            commands += advice.matches("/dev/null -m 127.0.0.9 ").count();
+        }
+    }
+    assert!(commands > 100, "{commands}");
 }
 
 #[test]

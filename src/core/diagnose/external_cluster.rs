@@ -9,6 +9,7 @@ use crate::base::command::Command;
 use crate::base::quote::quoted;
 use crate::diagnose::disk_of;
 use crate::diagnose::finding::{Finding, Remedy};
+use crate::facts::ceph::conf::DEFAULT_CONF;
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::pve::connection::Connection;
 use crate::facts::survey::{StorageFacts, Survey};
@@ -30,6 +31,9 @@ pub const OPEN_TO_STORAGE_USERS: [&str; 8] = [
 /// Subcommands of `rbd` that ask no cluster or already have their options.
 const RBD_WITHOUT_NEED: [&str; 3] = ["device ", "unmap", "-"];
 
+/// Stands in for a ceph.conf, because `ceph` does not run without one. `rbd` and `rados` do.
+const EMPTY_CONF: &str = "/dev/null";
+
 /// How the commands in advice reach a storage's cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterRoute<'a> {
@@ -48,8 +52,8 @@ impl<'a> ClusterRoute<'a> {
     pub fn of(connection: Option<&'a Connection>, is_reached: bool) -> Self {
         let external = connection.filter(|it| it.mon_host.is_some());
         let is_administrator = external.is_some_and(|it| it.user == ADMIN || it.keyring.is_none());
-        let own_conf =
-            connection.filter(|it| it.needs_conf_option).and_then(|it| it.conf.as_deref());
+        let own = connection.filter(|it| it.mon_host.is_none());
+        let own_conf = own.filter(|it| it.needs_conf_option).and_then(|it| it.conf.as_deref());
         Self { external, own_conf, is_reached, is_administrator }
     }
 
@@ -80,11 +84,21 @@ impl<'a> ClusterRoute<'a> {
         // `auth get-key` is advised to replace the storage's keyring.
         let is_allowed = is_one_of(&OPEN_TO_STORAGE_USERS)
             || self.is_administrator && !is_one_of(&["auth get-key"]);
+        let mut options = Vec::new();
         if self.is_reached && is_allowed {
-            return (connection.options(), None);
+            if connection.needs_conf_option && connection.conf.is_none() {
+                options.extend(["-c".to_owned(), EMPTY_CONF.to_owned()]);
+            }
+            options.extend(connection.options());
+            return (options, None);
         }
-        let monitors = connection.mon_host.clone().unwrap_or_default();
-        (vec!["-m".to_owned(), monitors], Some(Advice::AdministerExternalCluster))
+        if connection.needs_conf_option {
+            // Ceph reads the first of these that exists. On that cluster's nodes, the default file
+            // may say where the admin key is.
+            options.extend(["-c".to_owned(), format!("{DEFAULT_CONF},{EMPTY_CONF}")]);
+        }
+        options.extend(["-m".to_owned(), connection.mon_host.clone().unwrap_or_default()]);
+        (options, Some(Advice::AdministerExternalCluster))
     }
 
     /// Adds the options to each `ceph` command of a line. Returns what else they need.

@@ -28,7 +28,10 @@ pub fn connection(root: &Root, storage: &RbdStorage) -> Result<Connection, Failu
     let monitors = storage.monhost.as_deref().map(mon_host);
     let user = storage.username.clone().filter(|user| user != "0");
     Ok(Connection {
-        needs_conf_option: storage.monhost.is_none() && needs_conf_option(root),
+        needs_conf_option: match storage.monhost {
+            None => needs_conf_option(root),
+            Some(_) => !default_conf(root).exists(),
+        },
         conf,
         mon_host: monitors.filter(|list| is_true(list.as_bytes())),
         user: user.unwrap_or_else(|| "admin".to_owned()),
@@ -41,7 +44,7 @@ pub fn connection(root: &Root, storage: &RbdStorage) -> Result<Connection, Failu
 /// default file to its own only on nodes that have had a Ceph daemon, or `pveceph init`.
 pub fn needs_conf_option(root: &Root) -> bool {
     let own = root.path(OWN_CONF);
-    let default = std::env::var_os("CEPH_CONF").map_or(root.path(DEFAULT_CONF), PathBuf::from);
+    let default = default_conf(root);
     if fs::read_link(&default).is_ok_and(|target| target == own) {
         return false;
     }
@@ -49,6 +52,11 @@ pub fn needs_conf_option(root: &Root) -> bool {
     let fsid =
         |text: &str| effective_setting(&settings(text, "fsid"), ADMIN).map(|it| it.value.clone());
     !read_config_text(default).is_ok_and(|default| fsid(&default) == fsid(&own))
+}
+
+/// Returns the ceph.conf that a plain `ceph` reads.
+fn default_conf(root: &Root) -> PathBuf {
+    std::env::var_os("CEPH_CONF").map_or(root.path(DEFAULT_CONF), PathBuf::from)
 }
 
 /// A `monhost` line as PVE hands it to `rbd -m` (`PVE::CephConfig::hostlist`).

@@ -22,8 +22,9 @@ pub struct Connection {
     /// `keyring`, ceph.conf then says where the key is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_of_qemu: bool,
-    /// It leads to the node's own cluster, but `ceph` and `rbd` on this node do not find that
-    /// cluster unless they are given `conf`.
+    /// Commands on this node need the option `-c`. For the node's own cluster, `ceph` and `rbd` do
+    /// not find it without `conf`. For an external one, the node has no default ceph.conf, without
+    /// which `ceph` does not run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_conf_option: bool,
 }
