@@ -12,7 +12,7 @@ use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::load::UnreadGuest;
 use crate::read::pve::node::GuestFile;
 use crate::report::layout::{columns, first_clause, group_similar, hanging, listed};
-use crate::report::text::{count, gravest_problem, name, not_checked};
+use crate::report::text::{cause_in, count, gravest_problem, name, not_checked};
 use crate::report::{NOT_CHECKED, coloured, json};
 use crate::sys::boot::Boot;
 use serde_json::{Value, json};
@@ -81,10 +81,6 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     startable.retain(|report| !report.is_unchecked() && report.disk_risk().is_none());
     let startable = startable.len();
     let unknown = of(&[Verdict::Unknown]).len() + unread.len();
-    let why = |report: &GuestReport| {
-        let reason = report.start_verdict().reasons().next().map(|reason| reason.summary.clone());
-        first_clause(&reason.unwrap_or_default()).to_owned()
-    };
     let short_name = |report: &&GuestReport| {
         let guest = &report.survey.guest;
         let namesakes = reports.iter().filter(|other| other.survey.guest.name == guest.name);
@@ -99,12 +95,15 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
         .partition(|report| report.survey.node.running == Reading::Known(true));
     let (paused, running): (Vec<_>, Vec<_>) =
         running.into_iter().partition(|report| report.finding(Code::GuestPaused).is_some());
-    let cannot = group_similar(stopped, |one, other| why(one) == why(other));
+    let cannot =
+        group_similar(stopped, |one, other| why_not_startable(one) == why_not_startable(other));
     let guests = count(reports.len() + unread.len(), "guest");
     let mut out = format!("Disks ready or repairable: {startable} of {guests}.");
     let named = cannot.iter().take(REASONS);
     let mut reasons: Vec<String> = named
-        .map(|group| format!("{} ({})", listed(group.iter().map(short_name)), why(group[0])))
+        .map(|group| {
+            format!("{} ({})", listed(group.iter().map(short_name)), why_not_startable(group[0]))
+        })
         .collect();
     let more: usize = cannot.iter().skip(REASONS).map(Vec::len).sum();
     if more > 0 {
@@ -150,6 +149,12 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
         out += &format!(" Not known: {}.", count(unknown, "guest"));
     }
     plain(&out)
+}
+
+/// Returns in a few words why a guest cannot start.
+fn why_not_startable(report: &GuestReport) -> &str {
+    let Some(reason) = report.start_verdict().reasons().next() else { return "" };
+    first_clause(&cause_in(report, reason).unwrap_or(reason).summary)
 }
 
 /// `12 guests: 1 refused, 2 repairable, 9 ready`.

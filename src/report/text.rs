@@ -286,11 +286,19 @@ pub fn next_step(report: &GuestReport) -> Option<String> {
     })
 }
 
-/// Describes the first problem that blocks the start, with its disks.
+/// Returns the finding of which this one is only a consequence, if the report has it.
+pub fn cause_in<'a>(report: &'a GuestReport, finding: &Finding) -> Option<&'a Finding> {
+    report.findings.iter().find(|other| Some(other.code) == finding.caused_by)
+}
+
+/// Describes the first problem that blocks the start, with its disks, or else its cause.
 pub fn first_reason(report: &GuestReport) -> String {
     let groups = same_problems(report.start_verdict().reasons());
     let Some(group) = groups.first() else { return String::new() };
-    with_place(group) + &more_problems(&groups)
+    match cause_in(report, group[0]) {
+        Some(cause) => with_place(&[cause]) + &more_problems(&groups),
+        None => with_place(group) + &more_problems(&groups),
+    }
 }
 
 /// Returns advice to try again, if a start was refused for a watch that may yet expire.

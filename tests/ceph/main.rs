@@ -30,6 +30,7 @@ mod fleet;
 mod forbidding;
 mod guest_settings;
 mod header_writes;
+mod hidden_causes;
 mod hook;
 mod hostile;
 mod idle_json;

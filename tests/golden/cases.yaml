@@ -1805,6 +1805,13 @@ cases:
   - name: qemu-key-missing-perhaps
     finds: qemu-key-missing
     survey: { storages: { ceph-vm: { qemu_keyring: { paths: [/etc/pve/priv/ceph.client.admin.keyring] } } } }
+  - name: qemu-key-missing-since-the-keyring-is-another-users
+    finds: qemu-key-missing
+    survey:
+      clusters: { "0": { known: null, unknown: { what: connect to Ceph as client.vms, errno: 13, message: Permission denied } } }
+      storages:
+        ceph-krbd: &other-user { section: { username: vms }, connection: { user: vms }, keyring: { content: { known: { key: no_key, others: [client.admin] } } } }
+        ceph-vm: { <<: *other-user, qemu_keyring: { paths: [/etc/pve/priv/ceph.client.vms.keyring], by_blockdev: true } }
   - name: qemu-key-outdated
     survey: { storages: { ceph-vm: { connection: { user: vms }, second_key: { path: /etc/pve/priv/ceph.client.vms.keyring, same: false, accepted: { known: false }, by_blockdev: true } } } }
   - name: qemu-key-copied

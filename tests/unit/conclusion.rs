@@ -38,6 +38,12 @@ fn what_the_node_lacks_is_named() {
 }
 
 #[test]
+fn a_cause_is_named_instead_of_its_consequence() {
+    let line = conclusion(&["monhost-dropped-so-an-image-is-missing"]);
+    assert!(line.contains("web (Proxmox VE ignores the storage's `monhost` line"), "{line}");
+}
+
+#[test]
 fn a_guest_that_runs_is_not_said_to_be_unable_to_start() {
     let (paused, dead) = (conclusion(&["guest-paused"]), conclusion(&["disk-dead"]));
     assert!(paused.contains("Paused after an I/O error: web; `rbd-preflight rescue"), "{paused}");

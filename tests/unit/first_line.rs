@@ -36,6 +36,7 @@ fn the_cause_comes_before_its_consequences() {
         ("ha-error-since-an-image-is-missing", "does not exist in its pool (and 1 more)"),
         ("monhost-dropped-so-an-image-is-missing", "uses this node's own cluster instead"),
         ("storage-unknown-since-its-line-is-not-read", "storages depends on"),
+        ("qemu-key-missing-since-the-keyring-is-another-users", "no key for the storage's user"),
     ] {
         assert!(first_line(case).ends_with(ending), "{}", told(case));
     }
@@ -163,6 +164,26 @@ fn every_ceph_command_for_an_external_cluster_names_a_conf_if_the_node_has_none(
         }
     }
     assert!(commands > 100, "{commands}");
+}
+
+#[test]
+fn a_pool_or_a_conf_that_is_only_the_default_is_blamed_on_an_ignored_line() {
+    let note = json!({ "storage": "ceph-krbd", "file": "storage.cfg", "line": 12, "text": "" });
+    for case in ["pool-missing", "ceph-conf-missing"] {
+        let mut survey = survey_of(case);
+        survey["guest"]["notes"] = json!([note]);
+        let is_blamed = |survey: &Value| {
+            check(survey, &[]).lines().next().unwrap().contains("a line of storage.cfg")
+        };
+        let section = &mut survey["storages"]["ceph-krbd"]["section"];
+        section["monhost"] = json!("127.0.0.9");
+        assert!(!is_blamed(&survey), "{case}");
+        let section = &mut survey["storages"]["ceph-krbd"]["section"];
+        (section["monhost"], section["pool"]) = (json!(null), json!("rbd"));
+        assert!(is_blamed(&survey), "{case}");
+        survey["guest"]["notes"][0]["may_be_newer"] = json!(true);
+        assert!(!is_blamed(&survey), "{case}");
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::krbd::key_types;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{RbdDriver, Role};
-use crate::facts::pve::keyring::{repair_command, rewrite_command};
+use crate::facts::pve::keyring::{KeyringFacts, repair_command, rewrite_command};
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::findings::{Advice, Code, Severity, Variant};
 
@@ -119,6 +119,11 @@ fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
         Some(path) => format!("in {path}, which has no key for client.{}", connection.user),
         None => format!("for {}, but there is no such file", paths.join(", ")),
     };
+    // It would not help to point QEMU to the storage's keyring.
+    if storage.keyring.as_ref().is_some_and(KeyringFacts::lacks_user) {
+        let detail = format!("storage {}: QEMU looks {where_}", section.id);
+        return Some(Finding::of(Variant::QemuKeyNotInKeyring, detail).severity(severity));
+    }
     let own = format!("/etc/pve/priv/ceph/{}.keyring", section.id);
     let detail =
         format!("storage {}: QEMU looks {where_}; {own} is only passed to rbd", section.id);

@@ -3,7 +3,7 @@
 use crate::base::command::Command;
 use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Reading};
-use crate::facts::ceph::keyring::Keyring;
+use crate::facts::ceph::keyring::{KeyType, Keyring};
 use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
@@ -25,6 +25,11 @@ pub struct KeyringFacts {
 }
 
 impl KeyringFacts {
+    /// Whether the keyring was read, and has no key for the storage's user.
+    pub fn lacks_user(&self) -> bool {
+        self.content.known().is_some_and(|content| content.key == KeyType::NoKey)
+    }
+
     /// Whether Proxmox VE rejects the key for its type, so that no form of the keyring would pass.
     pub fn is_key_type_rejected(&self) -> bool {
         self.accepts_aes256k == Some(false) && self.may_reject_key_type()

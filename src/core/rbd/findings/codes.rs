@@ -806,7 +806,7 @@ codes! { findings {
         "Find out whether a restore, an import or a move of the disk was interrupted (see the \
             guest's task history), and run it again. If the image was made smaller on purpose, \
             `qm disk rescan` or `pct rescan` corrects the config";
-    StorageLineDropped "storage-line-dropped" Warning
+    StorageLineDropped "storage-line-dropped" Warning {MayExplain}
         "Proxmox VE ignores or misreads a line of storage.cfg that one of this guest's storages \
             depends on"
         Anytime

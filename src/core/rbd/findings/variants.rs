@@ -1025,5 +1025,8 @@ variants! {
     QemuKeyMissing {
         KeyringNotInConf { keyring, section, file } Anytime
             remedy "set `keyring = {keyring}` in the section [{section}] of {file}";
+        QemuKeyNotInKeyring Anytime
+            summary "the storage's keyring has no key for the storage's user, so QEMU finds none"
+            remedy "correct the storage's `username`, or write that user's key to the keyring";
     }
 }

@@ -5,7 +5,7 @@ use crate::diagnose::keys::code_of;
 use crate::facts::ceph::keyring::{KeyType, Keyring};
 use crate::facts::krbd::key_types;
 use crate::facts::pve::guest::{Disk, RbdDriver};
-use crate::facts::pve::keyring::{repair_command, rewrite_command};
+use crate::facts::pve::keyring::{KeyringFacts, repair_command, rewrite_command};
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if, rank};
 use crate::tools::doctor::facts::{DoctorFacts, StorageCheck};
@@ -25,10 +25,7 @@ pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<Docto
     };
     let content = match &keyring.content {
         Reading::Known(content) => content,
-        Reading::Unknown(failure) => {
-            let detail = format!("the keyring was not read: {failure}");
-            return Some(DoctorCheck::unknown(name, detail));
-        }
+        Reading::Unknown(failure) => return Some(DoctorCheck::unknown(name, failure.to_string())),
     };
     let user = user_of(storage);
     let mut parts = vec![
@@ -61,7 +58,9 @@ pub(super) fn of_qemu(storage: &StorageCheck) -> Option<DoctorCheck> {
     if let Some(lacking) = &storage.qemu_keyring {
         let looked = lacking.found.as_ref().map_or_else(|| lacking.paths.join(", "), Clone::clone);
         let detail = format!("QEMU does not find the key of client.{user}; it looks in {looked}");
-        return Some(DoctorCheck::fail(name, detail).remedy_of(Code::QemuKeyMissing));
+        let lacks_user = storage.keyring.as_ref().is_some_and(KeyringFacts::lacks_user);
+        let cause = if lacks_user { Code::KeyringWithoutUser } else { Code::QemuKeyMissing };
+        return Some(DoctorCheck::fail(name, detail).remedy_of(cause));
     }
     let second = storage.second_key.as_ref()?;
     let code = code_of(second, user)?;
