@@ -5,7 +5,7 @@ use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use crate::common::{Lab, executable, succeed, tool, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// Only guards against a hang.
@@ -139,7 +139,12 @@ fn a_range_on_the_blocklist_is_named_as_one() {
     wait_until("the range to be named", LONG, names_range);
     node.lab.ceph(&["osd", "blocklist", "rm", "127.0.0.0/24"]);
     assert!(names_range());
-    node.lab.ceph(&["osd", "blocklist", "range", "rm", "127.0.0.0/24"]);
+    let remove = ["osd", "blocklist", "range", "rm", "127.0.0.0/24"];
+    assert!(check(&node, vmid).stdout.contains("`profile rbd` does not allow it"));
+    let mut as_storage = Command::new("ceph");
+    as_storage.args(node.lab.connection("vms").options()).args(remove);
+    assert_eq!(Ran::of(as_storage).code, libc::EACCES);
+    node.lab.ceph(&remove);
     wait_until("the node to be let in again", LONG, || check(&node, vmid).code == 0);
 }
 

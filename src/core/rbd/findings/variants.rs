@@ -524,7 +524,7 @@ variants! {
                 Until it expires or is removed, the guest can only start on a node outside it. \
                 Stop the guests in that range first: once it is gone, their nodes can write again. \
                 Only `blocklist range rm` removes a range; `blocklist rm` succeeds and does \
-                nothing";
+                nothing. Use the cluster's admin key, because `profile rbd` does not allow it";
     }
     ResourceMissing {
         KvmMissing Anytime
