@@ -2,6 +2,7 @@
 //! real Ceph.
 
 mod endings;
+mod ha_request;
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{HANG, executable, wait_until};
@@ -461,13 +462,14 @@ fn a_start_that_finds_the_vm_running_says_nothing_about_its_qemu() {
 #[test]
 fn a_guest_that_ha_has_started_on_another_node_is_running() {
     for (running, code, said) in
-        [(r#","running":1"#, 0, "on pve2 is running"), ("", 3, "not started")]
+        [(r#","running":1"#, 0, "on pve2 is running"), ("", 3, "is not running yet")]
     {
         let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
         node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate stopped\n"));
         let service = format!(r#"{{"node":"pve2","state":"started"{running}}}"#);
         let manager = format!(
             "#!/bin/sh\ncd $RBD_PREFLIGHT_ROOT/etc/pve\n\
+            sed -i s/stopped/started/ ha/resources.cfg\n\
             mv nodes/pve1/qemu-server/{vmid}.conf nodes/pve2/qemu-server\n\
             echo '{{\"service_status\":{{\"vm:{vmid}\":{service}}}}}' >ha/manager_status\n"
         );

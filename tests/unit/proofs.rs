@@ -27,6 +27,9 @@ const CURED_IN_MODE_REPORT: Proof =
 const SETTINGS_ARE_EDITED: Proof =
     Test("unit/settings", "the_advised_edit_allows_repairs_for_one_guest_and_is_no_mistake");
 
+const REQUEST_IS_WITHDRAWN: Proof =
+    Test("ceph/start/ha_request", "a_request_that_is_still_queued_can_be_seen_and_withdrawn");
+
 const HALF_BROKEN: &str = "ceph/placement/half_broken";
 
 const OSDS_COME_BACK: Proof = Test(HALF_BROKEN, "osds_that_are_down_or_kept_down_are_named");
@@ -699,6 +702,8 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("StartGuestsThatAreDown", Test("ceph/late_start", "a_stopped_bulk_start_stays_stopped")),
     ("FixAndStartAgain", Test("ceph/misleading", "the_last_line_of_start_names_the_cause")),
     ("ClearHaError", Test("ceph/start", "a_guest_that_ha_gives_up_is_led_out_of_that_state")),
+    ("FollowHaRequest", REQUEST_IS_WITHDRAWN),
+    ("WithdrawHaRequest", REQUEST_IS_WITHDRAWN),
     ("StartByScript", Test("ceph/attach/own_script", "ha_is_not_asked_beside_a_living_client")),
     (
         "StartWithoutScript",

@@ -16,9 +16,12 @@
 //! | HA gives up on another node, where the guest may run, and refuses new tries | `GaveUp` | 3 |
 //! | a start fails for lack of a repair that `mode: report` forbids | `GaveUp` | 3 |
 //! | another try would not help, or somebody has stopped the guest | `GaveUp` | 3 |
+//! | after our request, the guest's requested HA state is no longer `started` | `GaveUp` | 3 |
 //! | the time runs out while a check waits for a reason to pass | `Blocked` | 3, or 4 if unsafe |
 //! | the time is up before the next try, however the last one failed | `TimeUp` | 124 |
 //! | the last try fails, even if it has run out of time | `GaveUp` | 3 |
+//!
+//! In the last two cases, HA may still have the request. The summary then says so.
 
 mod messages;
 mod real_start;
@@ -32,11 +35,11 @@ use crate::commands::cli::Start;
 use crate::commands::confirm::confirm_start;
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::start::messages::{question, tell};
-use crate::commands::start::real_start::{RealStart, await_running};
+use crate::commands::start::real_start::RealStart;
 use crate::commands::start::refusals::{
     BeforeTries, StartPlan, decide_before_tries, refuse_with_findings, refuse_wrong_ignore,
 };
-use crate::commands::start::summary::{print_json, print_summary};
+use crate::commands::start::summary::{print_failed_hand_back, print_json, print_summary};
 use crate::commands::{deferred_starts, guests};
 use crate::diagnose::diagnose;
 use crate::flow::start::{TriesEnd, TryOptions, start_with_tries};
@@ -87,12 +90,17 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
 
 /// Gives the guest back to HA, and waits for HA to start it.
 fn start_from_error(session: &GuestSession, options: &Start) -> Result<Exit> {
+    let pve = RealStart::new(session, options, true);
     ha_hand_back::hand_back(&session.root, &session.guest)?;
-    let is_up = await_running(session, since_boot() + limit(options), true);
+    let is_up = pve.await_start_by_ha(since_boot().saturating_add(limit(options)));
     if options.json {
         print_json(session, &[], is_up);
     }
-    Ok(if is_up { Exit::Ready } else { Exit::Stopped })
+    if is_up {
+        return Ok(Exit::Ready);
+    }
+    print_failed_hand_back(&pve);
+    Ok(Exit::Stopped)
 }
 
 /// Says what the first check has left open, and asks whether to go ahead.

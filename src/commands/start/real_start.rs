@@ -22,7 +22,7 @@ use crate::plan::tries::{OwnScriptRun, RetryStage, StartFailureCause};
 use crate::rbd::findings::Severity;
 use crate::read::deferred_starts::silent_vms;
 use crate::read::krbd::kmsg;
-use crate::read::pve::ha::{self, StartMethod};
+use crate::read::pve::ha::{self, StartMethod, Withdrawal};
 use crate::read::pve::node::{find_guest, running};
 use crate::read::pve::task_log::Tasks;
 use crate::report::text;
@@ -31,6 +31,7 @@ use crate::sys::process::masked;
 use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
 use anyhow::Result;
+use std::cell::{Cell, OnceCell};
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(500);
@@ -42,11 +43,21 @@ pub struct RealStart<'a> {
     is_by_ha: bool,
     /// The Proxmox VE tasks since the first attempt began.
     tasks: Tasks,
+    has_asked_ha: Cell<bool>,
+    /// The first reading that has shown our request to HA as taken back. It is final.
+    withdrawal: OnceCell<Withdrawal>,
 }
 
 impl<'a> RealStart<'a> {
     pub fn new(session: &'a GuestSession, options: &'a Start, is_by_ha: bool) -> Self {
-        Self { session, options, is_by_ha, tasks: Tasks::from_now(&session.root) }
+        Self {
+            session,
+            options,
+            is_by_ha,
+            tasks: Tasks::from_now(&session.root),
+            has_asked_ha: Cell::new(false),
+            withdrawal: OnceCell::new(),
+        }
     }
 
     /// Whether the guest runs although no attempt has succeeded: its own hookscript, a person or
@@ -55,6 +66,9 @@ impl<'a> RealStart<'a> {
     pub fn has_come_up(&self, end: Duration) -> bool {
         let GuestSession { root, guest, .. } = self.session;
         loop {
+            if self.is_kept_down_by_ha() {
+                return false;
+            }
             let mut starts = self.tasks.facts();
             starts.retain(|task| task.kind == TaskKind::Start(guest.vmid));
             let has = |status| starts.iter().any(|task| task.status == status);
@@ -64,6 +78,109 @@ impl<'a> RealStart<'a> {
             }
             std::thread::sleep(POLL);
         }
+    }
+
+    /// Asks Proxmox VE to start the guest, through the HA manager if it is an HA resource. Returns
+    /// `None` if it is running, or else the start's output and the kernel messages logged meanwhile.
+    fn request_start(&self, request: StartRequest<'_>) -> Result<Option<StartOutput>> {
+        let StartRequest { survey, deadline, script, .. } = request;
+        let session = self.session;
+        let root = &session.root;
+        let guest = &session.guest;
+        let mut log = kmsg::mark(root).ok();
+        let left = || deadline.saturating_sub(since_boot());
+        let managed = match start_method(session)? {
+            StartMethod::Direct => false,
+            StartMethod::Manager => true,
+            StartMethod::Nobody(why) => return Err(not_started(session, Exit::Stopped, &why)),
+        };
+        if managed {
+            // The manager may start it on another node.
+            own_maps::unmap_all();
+        }
+        let tasks = managed.then(|| Tasks::from_now(root));
+        let outcome = start_guest(session, managed, left(), script)?;
+        if outcome.success() {
+            let runs =
+                if managed { self.await_start_by_ha(deadline) } else { await_process(session) };
+            if runs {
+                return Ok(None);
+            }
+        } else if !managed && guest.hookscript.as_deref().and_then(ours).is_none() {
+            // No hook has recorded this start, so the next attempt would wait for its QEMU's watcher.
+            note_start(root, survey);
+        }
+        let kernel = log.as_mut().and_then(|log| log.since().ok()).into_iter().flatten();
+        let mut output = String::from_utf8_lossy(&outcome.stdout).into_owned();
+        let mut error = outcome.stderr_tail;
+        // `ha-manager` prints nothing about the start. The task log does, if it ran on this node.
+        let said =
+            |tasks: Tasks| tasks.read().iter().rfind(|task| task.is_start(guest.vmid))?.said();
+        if let Some((said, ended)) = tasks.and_then(said) {
+            (output, error) = (said, ended.unwrap_or(error));
+        }
+        Ok(Some(StartOutput {
+            ended: format!("`{}`: {}", outcome.command, outcome.status),
+            output: masked(&output),
+            error: masked(&error),
+            kernel: kernel.map(|line| line.text).collect(),
+        }))
+    }
+
+    /// Waits for HA, which has just queued our request and may start the guest on any node. Returns
+    /// false if the time is up first, if HA gives up, or if somebody takes the request back.
+    pub fn await_start_by_ha(&self, until: Duration) -> bool {
+        let GuestSession { root, guest, .. } = self.session;
+        self.has_asked_ha.set(true);
+        let tasks = Tasks::of_this_boot(root);
+        loop {
+            if self.is_kept_down_by_ha() {
+                return false;
+            }
+            // HA's start has a process long before it is known to succeed.
+            let has_process = running(root, guest.kind, guest.vmid) == Reading::Known(true);
+            let runs = has_process && is_start_over_and_well(self.session, &tasks);
+            if runs || node_elsewhere(self.session).is_some() {
+                return true;
+            }
+            if since_boot() >= until || !self.is_pending_in_ha() {
+                return false;
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+
+    /// Whether HA has got our request, and is not known to have dropped it.
+    pub fn is_pending_in_ha(&self) -> bool {
+        let GuestSession { root, guest, .. } = self.session;
+        self.has_asked_ha.get()
+            && self.withdrawal().is_none()
+            && !ha::is_in_error_state(root, guest.kind, guest.vmid)
+    }
+
+    /// Whether HA was told to stop the guest after our request. A start that is under way may still
+    /// succeed, but HA then shuts the guest down.
+    fn is_kept_down_by_ha(&self) -> bool {
+        matches!(self.withdrawal(), Some(Withdrawal::KeptDown(_)))
+    }
+
+    /// Goes by the requested state, because HA's own status lags behind it.
+    fn withdrawal(&self) -> Option<&Withdrawal> {
+        if !self.has_asked_ha.get() {
+            return None;
+        }
+        if let Some(earlier) = self.withdrawal.get() {
+            return Some(earlier);
+        }
+        let withdrawal = ha::read_withdrawal(&self.session.root, self.session.guest.vmid)?;
+        Some(self.withdrawal.get_or_init(|| withdrawal))
+    }
+
+    /// Quotes the error of the guest's latest failed start on this node since the first attempt.
+    pub fn quote_failed_task(&self) -> Option<String> {
+        let mut starts = self.tasks.read();
+        starts.retain(|task| task.is_start(self.session.guest.vmid));
+        starts.iter().rev().find_map(|task| task.log()?.quote_error())
     }
 
     /// Reads the disks as `check` does, if a mode may withhold a repair from one of them.
@@ -80,6 +197,9 @@ impl<'a> RealStart<'a> {
 
 impl StartWorld for RealStart<'_> {
     fn stop_by_a_person(&self) -> Option<String> {
+        if let Some(withdrawal) = self.withdrawal_from_ha() {
+            return Some(withdrawal);
+        }
         let guest = &self.session.guest;
         let task = self.tasks.read().into_iter().find(|task| task.is_against_start(guest.vmid))?;
         let title = text::title(guest);
@@ -99,7 +219,7 @@ impl StartWorld for RealStart<'_> {
                 "the guest's own hookscript was skipped last time, so it runs again",
             );
         }
-        let Some(failure) = request_start(self.session, request)? else { return Ok(None) };
+        let Some(failure) = self.request_start(request)? else { return Ok(None) };
         // A start that was under way before ours has succeeded. After a try that has failed, the
         // process may be a leftover of that try.
         if request.is_first && failure.error.trim_end().ends_with(" already running") {
@@ -109,6 +229,15 @@ impl StartWorld for RealStart<'_> {
             return Ok(None);
         }
         Ok(Some(failure))
+    }
+
+    fn withdrawal_from_ha(&self) -> Option<String> {
+        Some(match self.withdrawal()? {
+            Withdrawal::KeptDown(state) => {
+                format!("its requested HA state was changed to `{state}` in the meantime")
+            }
+            Withdrawal::Unmanaged => "it was taken out of HA in the meantime".to_owned(),
+        })
     }
 
     fn is_by_ha(&self) -> bool {
@@ -194,69 +323,16 @@ pub fn start_method(session: &GuestSession) -> Result<StartMethod> {
     Ok(ha::start_method(managed, &ha::disarm(&session.root)))
 }
 
-/// Asks Proxmox VE to start the guest, through the HA manager if it is an HA resource. Returns
-/// `None` if it is running, or else the start's output and the kernel messages logged meanwhile.
-fn request_start(session: &GuestSession, request: StartRequest<'_>) -> Result<Option<StartOutput>> {
-    let StartRequest { survey, deadline, script, .. } = request;
-    let root = &session.root;
-    let guest = &session.guest;
-    let mut log = kmsg::mark(root).ok();
-    let left = || deadline.saturating_sub(since_boot());
-    let managed = match start_method(session)? {
-        StartMethod::Direct => false,
-        StartMethod::Manager => true,
-        StartMethod::Nobody(why) => return Err(not_started(session, Exit::Stopped, &why)),
-    };
-    if managed {
-        // The manager may start it on another node.
-        own_maps::unmap_all();
-    }
-    let tasks = managed.then(|| Tasks::from_now(root));
-    let outcome = start_guest(session, managed, left(), script)?;
-    if outcome.success() {
-        // The HA manager only queues the request, and may start the guest on another node.
-        let until = if managed { deadline } else { since_boot() + Duration::from_secs(5) };
-        if await_running(session, until, managed) {
-            return Ok(None);
-        }
-    } else if !managed && guest.hookscript.as_deref().and_then(ours).is_none() {
-        // No hook has recorded this start, so the next attempt would wait for its QEMU's watcher.
-        note_start(root, survey);
-    }
-    let kernel = log.as_mut().and_then(|log| log.since().ok()).into_iter().flatten();
-    let mut output = String::from_utf8_lossy(&outcome.stdout).into_owned();
-    let mut error = outcome.stderr_tail;
-    // `ha-manager` prints nothing about the start. The task log does, if it ran on this node.
-    let said = |tasks: Tasks| tasks.read().iter().rfind(|task| task.is_start(guest.vmid))?.said();
-    if let Some((said, ended)) = tasks.and_then(said) {
-        (output, error) = (said, ended.unwrap_or(error));
-    }
-    Ok(Some(StartOutput {
-        ended: format!("`{}`: {}", outcome.command, outcome.status),
-        output: masked(&output),
-        error: masked(&error),
-        kernel: kernel.map(|line| line.text).collect(),
-    }))
-}
-
-/// Waits for the guest to run. Returns false if the time is up first, or if HA gives it up.
-pub fn await_running(session: &GuestSession, until: Duration, managed: bool) -> bool {
-    let root = &session.root;
-    let kind = session.guest.kind;
-    let vmid = session.guest.vmid;
-    let tasks = Tasks::of_this_boot(root);
-    loop {
-        // HA's start has a process long before it is known to succeed.
-        let has_process = running(root, kind, vmid) == Reading::Known(true);
-        let runs = has_process && (!managed || is_start_over_and_well(session, &tasks));
-        if runs || node_elsewhere(session).is_some() {
-            return true;
-        }
-        if since_boot() >= until || managed && ha::is_in_error_state(root, kind, vmid) {
+/// Waits briefly for the guest's process, after `qm start` or `pct start` has succeeded.
+fn await_process(GuestSession { root, guest, .. }: &GuestSession) -> bool {
+    let until = since_boot() + Duration::from_secs(5);
+    while running(root, guest.kind, guest.vmid) != Reading::Known(true) {
+        if since_boot() >= until {
             return false;
         }
         std::thread::sleep(POLL);
     }
+    true
 }
 
 /// Whether the start that has launched the guest's process is over, and has left a running guest.

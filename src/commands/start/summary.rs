@@ -5,16 +5,18 @@ use crate::change::session::GuestSession;
 use crate::commands::start::messages::{describe_withheld_repair, not_started_line, quote_failure};
 use crate::commands::start::real_start::{RealStart, node_elsewhere};
 use crate::commands::start::refusals::hints;
-use crate::commands::{allow_and_run, say};
+use crate::commands::{allow_and_run, say, stderr_width};
 use crate::diagnose::diagnose;
 use crate::flow::start::{TriesEnd, Try, TryResult};
 use crate::flow::world::StartWorld;
 use crate::node::files::NodeFiles;
 use crate::plan::assessment::GuestReport;
 use crate::plan::tries::{StartFailureCause, WithheldRepair};
+use crate::rbd::findings::guard::only_if;
 use crate::rbd::findings::{Advice, Code};
 use crate::read::pve::ha;
 use crate::report::deferred_starts::starts_later;
+use crate::report::layout::hanging;
 use crate::report::{json, text};
 use serde_json::{Value, json};
 
@@ -22,11 +24,18 @@ use serde_json::{Value, json};
 const UNEXPLAINED: &str = "A check of the disks finds no cause, and only in `mode: repair` does \
     rbd-preflight try to cure such a failure";
 
+/// The reason if no failed start is known, because HA has tried on other nodes.
+const HA_GAVE_UP: &str = "HA gave up";
+
 /// What the last lines say. The first outcome that applies counts.
 ///
 /// The exit code does not depend on it, but only on how the tries have ended ([`super`]).
 enum StartOutcome<'a> {
     Running,
+    /// HA has neither started the guest nor given up on it.
+    PendingInHa {
+        withheld: Option<WithheldRepair>,
+    },
     /// HA has put the guest in the state `error`, which blocks the next try. The mode may have
     /// withheld a repair as well.
     HaGaveUp {
@@ -59,10 +68,13 @@ pub fn print_summary(pve: &RealStart, tries: &[Try], end: TriesEnd) {
     let session = pve.session;
     if pve.options.json {
         print_json(session, tries, end == TriesEnd::Running);
+        if end != TriesEnd::Running && pve.is_pending_in_ha() {
+            print_on_stderr(&describe_pending_request(pve));
+        }
         return;
     }
     let outcome = find_outcome(pve, tries, end);
-    for line in describe_outcome(session, outcome, tries.len(), end) {
+    for line in describe_outcome(pve, outcome, tries.len(), end) {
         say("", &line);
     }
     if end != TriesEnd::Running && NodeFiles::new(&session.root).starts_later(session.guest.vmid) {
@@ -70,11 +82,39 @@ pub fn print_summary(pve: &RealStart, tries: &[Try], end: TriesEnd) {
     }
 }
 
+/// Says why the guest does not run after `--from-error`.
+pub fn print_failed_hand_back(pve: &RealStart) {
+    let session = pve.session;
+    if pve.is_pending_in_ha() {
+        print_on_stderr(&describe_pending_request(pve));
+    } else if let Some(withdrawal) = pve.withdrawal_from_ha() {
+        print_on_stderr(&[not_started_line(session, &withdrawal)]);
+    } else {
+        let why = pve.quote_failed_task().unwrap_or_else(|| HA_GAVE_UP.to_owned());
+        let mut lines = vec![not_started_line(session, &why)];
+        lines.extend(way_out_of_error(session));
+        print_on_stderr(&lines);
+    }
+}
+
+fn print_on_stderr(lines: &[String]) {
+    for line in lines {
+        errln!("{}", hanging("", &plain(line), stderr_width()));
+    }
+}
+
 fn find_outcome<'a>(pve: &RealStart, tries: &'a [Try], end: TriesEnd) -> StartOutcome<'a> {
     if end == TriesEnd::Running {
         return StartOutcome::Running;
     }
+    if let Some(why) = pve.withdrawal_from_ha() {
+        return StartOutcome::CalledOff { why };
+    }
     let withheld = withheld_repair(pve.session, tries);
+    // This comes before a stop task, which HA ignores for a guest that it has not begun to start.
+    if pve.is_pending_in_ha() {
+        return StartOutcome::PendingInHa { withheld };
+    }
     if let Some(way_out) = way_out_of_error(pve.session) {
         return StartOutcome::HaGaveUp { why: why_ha_gave_up(tries), withheld, way_out };
     }
@@ -96,11 +136,12 @@ fn find_outcome<'a>(pve: &RealStart, tries: &'a [Try], end: TriesEnd) -> StartOu
 
 /// Returns the lines to print after `count` tries.
 fn describe_outcome(
-    session: &GuestSession,
+    pve: &RealStart,
     outcome: StartOutcome,
     count: usize,
     end: TriesEnd,
 ) -> Vec<String> {
+    let session = pve.session;
     let vmid = session.guest.vmid;
     let tried = if count == 1 { "1 try".to_owned() } else { format!("{count} tries") };
     let ended = match end {
@@ -112,14 +153,19 @@ fn describe_outcome(
             let node = node_elsewhere(session).unwrap_or_else(|| session.guest.node.clone());
             vec![format!("{} is running, after {tried}.", text::title_on(&session.guest, &node))]
         }
+        StartOutcome::PendingInHa { withheld } => {
+            let mut lines = describe_pending_request(pve);
+            if let Some(WithheldRepair { allow, .. }) = withheld {
+                lines.push(allow_and_run(&allow, "repair", vmid));
+            }
+            lines
+        }
         StartOutcome::HaGaveUp { why, withheld, way_out } => {
             let mut lines = vec![not_started_line(session, &why)];
             if let Some(WithheldRepair { allow, .. }) = withheld {
                 lines.push(allow_and_run(&allow, "repair", vmid));
             }
-            lines.push(format!(
-                "HA now has it in the state `error`, and refuses every start: {way_out}"
-            ));
+            lines.push(way_out);
             lines
         }
         StartOutcome::RepairWithheld(WithheldRepair { reason, allow }) => {
@@ -143,7 +189,28 @@ fn describe_outcome(
     }
 }
 
-/// If HA has given up on the guest, returns how to clear that state. Any other advice would fail.
+/// Says that HA may still start the guest, and how to follow or withdraw the request.
+fn describe_pending_request(pve: &RealStart) -> Vec<String> {
+    let guest = &pve.session.guest;
+    let mut lines = vec![format!(
+        "{} is not running yet, and the time is up. HA still has the request, and may start the \
+            guest at any time.",
+        text::title(guest)
+    )];
+    if let Some(why) = pve.quote_failed_task() {
+        lines.push(format!("One of HA's starts has failed: {why}"));
+    }
+    let withdraw = only_if(
+        &[format!("{} status {} | grep -q stopped", guest.tool(), guest.vmid)],
+        &[format!("ha-manager set {} --state stopped", guest.kind.service(guest.vmid))],
+        "the guest is running, or is on another node",
+    );
+    lines.push(Advice::FollowHaRequest.text());
+    lines.push(Advice::WithdrawHaRequest { command: withdraw }.text());
+    lines
+}
+
+/// If HA has given up on the guest, says so and how to clear that. Any other advice would fail.
 fn way_out_of_error(session: &GuestSession) -> Option<String> {
     let GuestSession { root, guest, policy, .. } = session;
     if !ha::is_in_error_state(root, guest.kind, guest.vmid) {
@@ -151,11 +218,12 @@ fn way_out_of_error(session: &GuestSession) -> Option<String> {
     }
     let findings = diagnose(&session.survey_within(policy.settings.check_deadline).ok()?, policy);
     let error = findings.into_iter().find(|finding| finding.code == Code::HaError)?;
-    match error.remedy.commands.first() {
-        Some(command) => Some(Advice::ClearHaError { command: command.to_string() }.text()),
+    let way_out = match error.remedy.commands.first() {
+        Some(command) => Advice::ClearHaError { command: command.to_string() }.text(),
         // If HA has moved the guest, only its new node may be able to name the command.
-        None => Some(error.remedy.text),
-    }
+        None => error.remedy.text,
+    };
+    Some(format!("HA now has it in the state `error`, and refuses every start: {way_out}"))
 }
 
 /// Prefers the error of a start from before HA gave up, because later tries only meet HA's state.
@@ -166,7 +234,7 @@ fn why_ha_gave_up(tries: &[Try]) -> String {
     }
     match blocking_report(tries) {
         Some(report) => text::first_reason(report),
-        None => "HA gave up".to_owned(),
+        None => HA_GAVE_UP.to_owned(),
     }
 }
 

@@ -36,7 +36,8 @@ pub struct Try {
     pub result: TryResult,
 }
 
-/// What came of one try. In the last three cases, Proxmox VE was not asked for the start.
+/// What came of one try. In the last three cases, Proxmox VE was not asked for the start, or
+/// somebody has taken the request back.
 #[derive(Debug)]
 pub enum TryResult {
     Started,
@@ -45,7 +46,7 @@ pub enum TryResult {
     Blocked(Exit),
     /// Features that the tool has turned off are still off. The text names them.
     FeaturesOwed(String),
-    /// Somebody has stopped or replaced the guest. The text names the task.
+    /// Somebody has stopped or replaced the guest. The text says how.
     CalledOff(String),
 }
 
@@ -215,6 +216,9 @@ impl<W: GuestWorld, P: StartWorld> StartRun<'_, W, P> {
         let Some(output) = self.pve.start_guest(request)? else {
             return Ok(TryResult::Started);
         };
+        if let Some(withdrawal) = self.pve.withdrawal_from_ha() {
+            return Ok(TryResult::CalledOff(withdrawal));
+        }
         self.pve.report(StartEvent::NotStarted(&output));
         let by_a_disk = output.by_a_disk(&report.survey);
         let cause = self.find_cause(report, &output);

@@ -107,6 +107,10 @@ pub trait StartWorld {
     fn stop_by_a_person(&self) -> Option<String>;
     /// Asks Proxmox VE or HA for the start, and waits for it. Returns `None` if the guest runs.
     fn start_guest(&self, request: StartRequest<'_>) -> Result<Option<StartOutput>>;
+    /// Describes how somebody has taken back the request that HA got from us, if that was read.
+    fn withdrawal_from_ha(&self) -> Option<String> {
+        None
+    }
     /// Whether HA makes the start. It takes a refusal by the hook for a failure of the node.
     fn is_by_ha(&self) -> bool {
         false

@@ -25,6 +25,27 @@ pub fn resources(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
     Ok(root.read_text(RESOURCES)?.map(|text| parse(&text)).unwrap_or_default())
 }
 
+/// How somebody has taken back a request to start a guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Withdrawal {
+    /// HA is to keep the guest down, in this requested state.
+    KeptDown(String),
+    /// The guest was removed from HA, or set to `ignored`.
+    Unmanaged,
+}
+
+/// Reads whether a guest that HA was asked to start has another requested state by now. Returns
+/// `None` if that is unknown. The request has written the file, so it is only missing while pmxcfs
+/// is down.
+pub fn read_withdrawal(root: &Root, vmid: u32) -> Option<Withdrawal> {
+    let text = root.read_text(RESOURCES).ok()??;
+    match parse(&text).remove(&vmid) {
+        Some(resource) if resource.state == "started" => None,
+        Some(resource) => Some(Withdrawal::KeptDown(resource.state)),
+        None => Some(Withdrawal::Unmanaged),
+    }
+}
+
 /// Returns the guests that HA starts and stops, by VMID. Empty while HA is disarmed in `ignore`
 /// mode.
 pub fn managed(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {

@@ -7,20 +7,20 @@ use serde_json::Value;
 use std::fs;
 
 const SETTINGS: &str = "/etc/pve/rbd-preflight.yaml";
-const TOO_LARGE: &str = "MAX 2 vcpus allowed per VM on this node";
+pub const TOO_LARGE: &str = "MAX 2 vcpus allowed per VM on this node";
 const MAP_FAILS: &str = "can't map rbd volume: rbd: sysfs write failed";
 const JOURNALING: &str = "scsi0: the image has the journaling feature, which no kernel supports";
 
-fn healthy() -> (Node, u32) {
+pub fn healthy() -> (Node, u32) {
     let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
     (node, vmid)
 }
 
-fn give_to_ha(node: &Node, vmid: u32, state: &str) {
+pub fn give_to_ha(node: &Node, vmid: u32, state: &str) {
     node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate {state}\n"));
 }
 
-fn start(node: &Node, vmid: u32, options: &str) -> Ran {
+pub fn start(node: &Node, vmid: u32, options: &str) -> Ran {
     let path = "PATH=$RBD_PREFLIGHT_ROOT/tools:$PATH";
     let ran = in_shell(node, &format!("{path} rbd-preflight start {vmid} {options}"));
     println!("{}{}", ran.stdout, ran.stderr);
@@ -28,7 +28,7 @@ fn start(node: &Node, vmid: u32, options: &str) -> Ran {
 }
 
 /// Returns the lines from the reason on, why the guest was not started.
-fn summary(output: &str) -> Vec<&str> {
+pub fn summary(output: &str) -> Vec<&str> {
     output.split_once(" was not started: ").expect(output).1.lines().collect()
 }
 
@@ -154,10 +154,13 @@ fn a_guest_is_given_back_to_ha() {
     give_to_ha(&node, vmid, "stopped");
     fails(&node, vmid, 2, "", TOO_LARGE);
     assert_eq!(start(&node, vmid, "--yes --tries 1").code, 3);
-    for code in [3, 0] {
-        let ran = start(&node, vmid, "--from-error");
-        assert_eq!((ran.code, ran.stdout.as_str()), (code, ""), "{ran:?}");
-    }
+    let ran = start(&node, vmid, "--from-error");
+    let [why, way_out] = summary(&ran.stderr)[..] else { panic!("{ran:?}") };
+    assert_eq!((ran.code, ran.stdout.as_str(), why), (3, "", TOO_LARGE));
+    assert!(way_out.starts_with("HA now has it in the state `error`"), "{ran:?}");
+
+    let ran = start(&node, vmid, "--from-error");
+    assert_eq!((ran.code, ran.stdout.as_str()), (0, ""), "{ran:?}");
     stop(&node, vmid);
 }
 
@@ -170,14 +173,4 @@ fn a_template_or_a_locked_guest_gets_no_try() {
         let ran = start(&node, vmid, "--yes");
         assert!(ran.code == 4 && ran.stdout.is_empty() && ran.stderr.contains(why), "{ran:?}");
     }
-}
-
-#[test]
-fn ha_has_only_queued_the_start_when_the_time_is_up() {
-    let (node, vmid) = healthy();
-    give_to_ha(&node, vmid, "stopped");
-    executable(&node.path("/tools/ha-manager"), "#!/bin/sh\n");
-    let ran = start(&node, vmid, "--yes --deadline 10");
-    let why = "Proxmox VE has given no reason (the time was up after 1 try)";
-    assert!(ran.code == 124 && summary(&ran.stdout)[0].starts_with(why), "{ran:?}");
 }

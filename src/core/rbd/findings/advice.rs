@@ -324,6 +324,11 @@ advice! {
         "Fix that, and run `rbd-preflight start {vmid}` again";
     ClearHaError { command } Anytime
         "`{command}` clears that state and starts it. Fix the cause before you run that";
+    FollowHaRequest Anytime
+        "`ha-manager status` shows whether HA is working, and how far it has got";
+    // `qm stop` would not do: HA ignores it for a guest that it has not begun to start.
+    WithdrawHaRequest { command } GuestStopped
+        "To withdraw the request, run `{command}`";
     StartByScript { script, command } MadeSure
         "HA was not asked. Only if the guest's own hookscript, {script}, stops that client: \
             `{command}` runs the script, and the hook checks again after it. If the client is \
