@@ -1,6 +1,7 @@
 //! How `start` handles a failed guest start, with fake Proxmox VE programs (`tests/fakes`) and a
 //! real Ceph.
 
+mod backup;
 mod endings;
 mod ha_request;
 

@@ -129,6 +129,9 @@ class Tool:
             conf = self.load(vmid)[1]
             if conf.get("template") == "1":
                 raise Died("you can't start a vm if it's a template")
+            if self.kind == "qm" and conf.get("lock") == "backup" and self.pid(vmid):
+                qemu.resume(vmid)
+                return
             if conf.get("lock") != self.harmless_lock:
                 self.check_lock(conf)
             if self.pid(vmid):

@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import re
+import socket
 import subprocess
 from pathlib import Path
 
@@ -169,8 +170,17 @@ def storage_version() -> tuple[int, ...]:
     return tuple(map(int, found[1].split("."))) if found else (9, 1, 7)
 
 
-def start(vmid: int, conf: Config) -> None:
-    """Runs the steps that follow the hook."""
+def resume(vmid: int) -> None:
+    with socket.socket(socket.AF_UNIX) as monitor:
+        monitor.connect(pve.at(f"/var/run/qemu-server/{vmid}.qmp"))
+        monitor.sendall(b'{"execute":"qmp_capabilities"}{"execute":"cont","id":"last"}')
+        for line in monitor.makefile():
+            if json.loads(line).get("id") == "last":
+                return
+
+
+def start(vmid: int, conf: Config, paused: bool = False) -> None:
+    """Runs the steps that follow the hook. A `paused` QEMU stays in the state `prelaunch`."""
     for volume in volumes(conf, r"scsi\d+|tpmstate0"):
         if volume.key == "tpmstate0" or volume.section.get("krbd") == "1":
             volume.rbd("info", volume.image)
@@ -185,6 +195,8 @@ def start(vmid: int, conf: Config) -> None:
     command += ["-bios", pve.at("/fakes.rom"), "-debugcon", f"file:{pve.at(f'/run/lab-guest.{vmid}')}"]
     command += ["-chardev", f"socket,id=qmp,path={run}/{vmid}.qmp,server=on,wait=off", "-mon", "chardev=qmp,mode=control"]
     command += ["-pidfile", f"/var/run/qemu-server/{vmid}.pid", *disk_options(conf)]
+    if paused:
+        command.append("-S")
     for volume in saved:
         command += ["-drive", f"file={volume.path()},if=none,format=raw,readonly=on"]
     # A VM is known by the path of its pid file, so QEMU gets the tree's /run.

@@ -701,6 +701,10 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("AttachAfterTask", Nowhere(ONLY_SHOWS)),
     ("StartGuestsThatAreDown", Test("ceph/late_start", "a_stopped_bulk_start_stays_stopped")),
     ("FixAndStartAgain", Test("ceph/misleading", "the_last_line_of_start_names_the_cause")),
+    (
+        "StartAfterBackup",
+        Test("ceph/start/backup", "a_stopped_vm_is_started_only_after_its_backup"),
+    ),
     ("ClearHaError", Test("ceph/start", "a_guest_that_ha_gives_up_is_led_out_of_that_state")),
     ("FollowHaRequest", REQUEST_IS_WITHDRAWN),
     ("WithdrawHaRequest", REQUEST_IS_WITHDRAWN),

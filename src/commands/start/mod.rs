@@ -16,6 +16,7 @@
 //! | HA gives up on another node, where the guest may run, and refuses new tries | `GaveUp` | 3 |
 //! | a start fails for lack of a repair that `mode: report` forbids | `GaveUp` | 3 |
 //! | another try would not help, or somebody has stopped the guest | `GaveUp` | 3 |
+//! | a backup of the stopped VM has begun | `GaveUp` | 3 |
 //! | after our request, the guest's requested HA state is no longer `started` | `GaveUp` | 3 |
 //! | the time runs out while a check waits for a reason to pass | `Blocked` | 3, or 4 if unsafe |
 //! | the time is up before the next try, however the last one failed | `TimeUp` | 124 |

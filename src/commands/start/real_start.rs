@@ -4,7 +4,7 @@ use crate::base::exit::Exit;
 use crate::base::reading::Reading;
 use crate::change::last_start::note_start;
 use crate::change::own_maps;
-use crate::change::session::GuestSession;
+use crate::change::session::{self, GuestSession};
 use crate::change::start_guest::start_guest;
 use crate::commands::cli::Start;
 use crate::commands::print_meanwhile;
@@ -18,11 +18,12 @@ use crate::flow::deferred_starts::node_reading::has_failed_to_start;
 use crate::flow::world::{StartEvent, StartRequest, StartWorld};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::plan::start_output::StartOutput;
-use crate::plan::tries::{OwnScriptRun, RetryStage, StartFailureCause};
+use crate::plan::tries::{OwnScriptRun, RetryStage, StartFailureCause, is_stopped_in_backup};
 use crate::rbd::findings::Severity;
 use crate::read::deferred_starts::silent_vms;
 use crate::read::krbd::kmsg;
 use crate::read::pve::ha::{self, StartMethod, Withdrawal};
+use crate::read::pve::io_error_status::read_io_status;
 use crate::read::pve::node::{find_guest, running};
 use crate::read::pve::task_log::Tasks;
 use crate::report::text;
@@ -344,7 +345,16 @@ fn is_start_over_and_well(session: &GuestSession, tasks: &Tasks) -> bool {
     };
     !tasks.iter().any(is_under_way)
         && !is_silent_after_failure(session, &tasks)
+        && !is_process_of_backup(session)
         && running(root, guest.kind, guest.vmid) == Reading::Known(true)
+}
+
+/// Whether the VM is known to be stopped, although it has a process.
+fn is_process_of_backup(GuestSession { root, guest, .. }: &GuestSession) -> bool {
+    // The backup may have locked the config since this run has read it.
+    let Ok(guest) = session::guest(root, guest.vmid) else { return false };
+    guest.locked().is_some()
+        && read_io_status(root, guest.vmid).is_ok_and(|qemu| is_stopped_in_backup(&guest, &qemu))
 }
 
 /// Whether the VM's last start has failed, and its QEMU does not answer.

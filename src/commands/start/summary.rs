@@ -49,7 +49,7 @@ enum StartOutcome<'a> {
     Blocked(&'a GuestReport),
     /// The time was up before the first try.
     NotTried,
-    /// Somebody has stopped or replaced the guest meanwhile.
+    /// Somebody has stopped or replaced the guest meanwhile, or has begun to back it up.
     CalledOff {
         why: String,
     },
@@ -125,7 +125,8 @@ fn find_outcome<'a>(pve: &RealStart, tries: &'a [Try], end: TriesEnd) -> StartOu
         return StartOutcome::Blocked(report);
     }
     let Some(why) = latest_failure(tries) else { return StartOutcome::NotTried };
-    if pve.stop_by_a_person().is_some() {
+    let is_called_off = matches!(tries.last(), Some(Try { result: TryResult::CalledOff(_), .. }));
+    if is_called_off || pve.stop_by_a_person().is_some() {
         return StartOutcome::CalledOff { why };
     }
     if has_failed_at_healthy_disk(tries) {

@@ -11,7 +11,8 @@ use crate::plan::assessment::GuestReport;
 use crate::plan::earlier_reasons::EarlierReasons;
 use crate::plan::start_output::StartOutput;
 use crate::plan::tries::{
-    OwnScriptRun, RetryStage, StartFailureCause, disks_to_reset, pause_before, retry_stage,
+    OwnScriptRun, RetryStage, StartFailureCause, disks_to_reset, pause_before,
+    refuse_during_backup, retry_stage,
 };
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
@@ -46,7 +47,7 @@ pub enum TryResult {
     Blocked(Exit),
     /// Features that the tool has turned off are still off. The text names them.
     FeaturesOwed(String),
-    /// Somebody has stopped or replaced the guest. The text says how.
+    /// Somebody has stopped or replaced the guest, or has begun to back it up. The text says which.
     CalledOff(String),
 }
 
@@ -200,6 +201,9 @@ impl<W: GuestWorld, P: StartWorld> StartRun<'_, W, P> {
         if let Some(owed) = owed_features(&report.survey) {
             self.pve.report(StartEvent::Failed(&owed));
             return Ok(TryResult::FeaturesOwed(owed));
+        }
+        if let Some(why) = refuse_during_backup(&report.survey) {
+            return Ok(TryResult::CalledOff(why));
         }
         if let Some(stop) = self.pve.stop_by_a_person() {
             self.pve.report(StartEvent::Failed(&stop));

@@ -8,6 +8,7 @@ use crate::base::exit::Exit;
 use crate::base::reading::Reading;
 use crate::facts::pve::config_lock;
 use crate::facts::pve::guest::{Disk, Guest};
+use crate::facts::pve::qemu::QemuFacts;
 use crate::facts::survey::Survey;
 use crate::rbd::findings::Advice;
 use crate::settings::policy::Policy;
@@ -103,9 +104,10 @@ pub fn begin(survey: &Survey) -> Begin {
         let advice = Advice::StartThere { node: node.clone(), vmid: vmid.to_string() }.text();
         return Begin::No(format!("guest {vmid} belongs to node {node}; {advice}"));
     }
+    let refusal_for_backup = refuse_during_backup(survey);
     match &survey.node.running {
-        Reading::Known(true) => return Begin::Runs,
-        Reading::Known(false) => {}
+        Reading::Known(true) if refusal_for_backup.is_none() => return Begin::Runs,
+        Reading::Known(_) => {}
         Reading::Unknown(failure) => {
             return Begin::No(format!(
                 "it is not known whether guest {vmid} is running: {failure}"
@@ -116,6 +118,9 @@ pub fn begin(survey: &Survey) -> Begin {
         return Begin::No(format!(
             "guest {vmid} is a template; clone it: {tool} clone {vmid} NEWID"
         ));
+    }
+    if let Some(why) = refusal_for_backup {
+        return Begin::No(why);
     }
     match survey.guest.locked() {
         Some(lock) if !config_lock::lets_start(survey.guest.kind, lock) => Begin::No(format!(
@@ -130,6 +135,27 @@ pub fn begin(survey: &Survey) -> Begin {
         )),
         _ => Begin::Go,
     }
+}
+
+/// Whether a VM is stopped, and only has a QEMU because vzdump reads the disks through it. HA goes
+/// by the same two facts (`PVE::HA::Resources::PVEVM`).
+pub fn is_stopped_in_backup(guest: &Guest, qemu: &QemuFacts) -> bool {
+    guest.locked() == Some("backup") && qemu.status == "prelaunch"
+}
+
+/// Returns why a VM must not be started, if it is known to be stopped and in a backup. `qm start`
+/// would resume the backup's QEMU without a hook, which may have allowed it beside a writer.
+pub fn refuse_during_backup(survey: &Survey) -> Option<String> {
+    let qemu = survey.node.qemu.as_ref()?.known()?;
+    if !is_stopped_in_backup(&survey.guest, qemu) {
+        return None;
+    }
+    let vmid = survey.guest.vmid;
+    let advice = Advice::StartAfterBackup { vmid: vmid.to_string() }.text();
+    Some(format!(
+        "guest {vmid} is locked (backup): it is stopped, and its QEMU only runs for the backup. \
+            {advice}"
+    ))
 }
 
 #[cfg(test)]

@@ -322,6 +322,8 @@ advice! {
             start them";
     FixAndStartAgain { vmid } Anytime
         "Fix that, and run `rbd-preflight start {vmid}` again";
+    StartAfterBackup { vmid } Anytime
+        "Wait for the backup to end, and run `rbd-preflight start {vmid}` again";
     ClearHaError { command } Anytime
         "`{command}` clears that state and starts it. Fix the cause before you run that";
     FollowHaRequest Anytime
