@@ -194,8 +194,8 @@ fn describe_outcome(
 fn describe_pending_request(pve: &RealStart) -> Vec<String> {
     let guest = &pve.session.guest;
     let mut lines = vec![format!(
-        "{} is not running yet, and the time is up. HA still has the request, and may start the \
-            guest at any time.",
+        "{} is not running yet, and rbd-preflight has stopped waiting. HA still has the request, \
+            and may start the guest at any time.",
         text::title(guest)
     )];
     if let Some(why) = pve.quote_failed_task() {
@@ -204,7 +204,7 @@ fn describe_pending_request(pve: &RealStart) -> Vec<String> {
     let withdraw = only_if(
         &[format!("{} status {} | grep -q stopped", guest.tool(), guest.vmid)],
         &[format!("ha-manager set {} --state stopped", guest.kind.service(guest.vmid))],
-        "the guest is running, or is on another node",
+        "this node does not show the guest as stopped",
     );
     lines.push(Advice::FollowHaRequest.text());
     lines.push(Advice::WithdrawHaRequest { command: withdraw }.text());
