@@ -108,6 +108,19 @@ fn the_mode_forbids_a_repair() {
 }
 
 #[test]
+fn only_mode_report_makes_a_start_that_needs_a_repair() {
+    for (mode, options, starts) in [("check", "", 0), ("check", "--yes", 0), ("report", "--yes", 1)]
+    {
+        let (node, vmid, _) = Node::with_vm(JOURNALED);
+        node.write(SETTINGS, &format!("mode: {mode}"));
+        fails(&node, vmid, 99, "", MAP_FAILS);
+        let ran = start(&node, vmid, options);
+        let calls = fs::read_to_string(node.path("/fakes.log")).unwrap_or_default();
+        assert_eq!((ran.code, calls.matches("qm start").count()), (3, starts), "{mode}: {ran:?}");
+    }
+}
+
+#[test]
 fn ha_gives_up_because_the_mode_forbids_a_repair() {
     let (node, vmid, _) = Node::with_vm(JOURNALED);
     node.write(SETTINGS, "mode: report");
