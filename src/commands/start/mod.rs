@@ -22,7 +22,7 @@
 //! | the time is up before the next try, however the last one failed | `TimeUp` | 124 |
 //! | the last try fails, even if it has run out of time | `GaveUp` | 3 |
 //!
-//! In the last two cases, HA may still have the request. The summary then says so.
+//! In the last two cases, HA or a task may still start the guest. The summary then says so.
 
 mod messages;
 mod real_start;

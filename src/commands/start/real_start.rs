@@ -159,6 +159,12 @@ impl<'a> RealStart<'a> {
             && !ha::is_in_error_state(root, guest.kind, guest.vmid)
     }
 
+    /// Whether a start task that began since the first attempt has not ended. Its worker outlives
+    /// a `qm` or `pct` that was killed at the deadline.
+    pub fn is_start_under_way(&self) -> bool {
+        has_start_under_way(&self.tasks.facts(), self.session.guest.vmid)
+    }
+
     /// Whether HA was told to stop the guest after our request. A start that is under way may still
     /// succeed, but HA then shuts the guest down.
     fn is_kept_down_by_ha(&self) -> bool {
@@ -340,13 +346,16 @@ fn await_process(GuestSession { root, guest, .. }: &GuestSession) -> bool {
 fn is_start_over_and_well(session: &GuestSession, tasks: &Tasks) -> bool {
     let GuestSession { root, guest, .. } = session;
     let tasks = tasks.facts();
-    let is_under_way = |task: &TaskFacts| {
-        task.kind == TaskKind::Start(guest.vmid) && task.status == TaskStatus::Running
-    };
-    !tasks.iter().any(is_under_way)
+    !has_start_under_way(&tasks, guest.vmid)
         && !is_silent_after_failure(session, &tasks)
         && !is_process_of_backup(session)
         && running(root, guest.kind, guest.vmid) == Reading::Known(true)
+}
+
+fn has_start_under_way(tasks: &[TaskFacts], vmid: u32) -> bool {
+    tasks
+        .iter()
+        .any(|task| task.kind == TaskKind::Start(vmid) && task.status == TaskStatus::Running)
 }
 
 /// Whether the VM is known to be stopped, although it has a process.

@@ -24,6 +24,9 @@ use serde_json::{Value, json};
 const UNEXPLAINED: &str = "A check of the disks finds no cause, and only in `mode: repair` does \
     rbd-preflight try to cure such a failure";
 
+const STILL_REQUESTED: &str = "HA still has the request, and may start the guest at any time";
+const STILL_STARTING: &str = "Proxmox VE is still working on its start, which may yet succeed";
+
 /// The reason if no failed start is known, because HA has tried on other nodes.
 const HA_GAVE_UP: &str = "HA gave up";
 
@@ -53,6 +56,8 @@ enum StartOutcome<'a> {
     CalledOff {
         why: String,
     },
+    /// Proxmox VE's task for the start has not ended.
+    StillStarting,
     /// The start has failed at a disk that looks healthy, and the mode forbids trying a repair.
     FailedAtHealthyDisk {
         why: String,
@@ -63,13 +68,18 @@ enum StartOutcome<'a> {
     },
 }
 
-/// Prints to stdout.
+/// Prints to stdout. JSON has no field for a start that may still come, so that goes to stderr.
 pub fn print_summary(pve: &RealStart, tries: &[Try], end: TriesEnd) {
     let session = pve.session;
     if pve.options.json {
         print_json(session, tries, end == TriesEnd::Running);
-        if end != TriesEnd::Running && pve.is_pending_in_ha() {
+        if end == TriesEnd::Running {
+            return;
+        }
+        if pve.is_pending_in_ha() {
             print_on_stderr(&describe_pending_request(pve));
+        } else if pve.is_start_under_way() {
+            print_on_stderr(&[not_running_yet(session, STILL_STARTING)]);
         }
         return;
     }
@@ -129,6 +139,9 @@ fn find_outcome<'a>(pve: &RealStart, tries: &'a [Try], end: TriesEnd) -> StartOu
     if is_called_off || pve.stop_by_a_person().is_some() {
         return StartOutcome::CalledOff { why };
     }
+    if pve.is_start_under_way() {
+        return StartOutcome::StillStarting;
+    }
     if has_failed_at_healthy_disk(tries) {
         return StartOutcome::FailedAtHealthyDisk { why };
     }
@@ -179,6 +192,7 @@ fn describe_outcome(
         }
         StartOutcome::NotTried => vec![not_started_line(session, &ended)],
         StartOutcome::CalledOff { why } => vec![not_started_line(session, &why)],
+        StartOutcome::StillStarting => vec![not_running_yet(session, STILL_STARTING)],
         StartOutcome::FailedAtHealthyDisk { why } => {
             let again = allow_and_run(&session.policy.repair_setting.advice(vmid), "start", vmid);
             vec![not_started_line(session, &format!("{why} ({ended}). {UNEXPLAINED}. {again}"))]
@@ -190,14 +204,15 @@ fn describe_outcome(
     }
 }
 
+fn not_running_yet(session: &GuestSession, outlook: &str) -> String {
+    let title = text::title(&session.guest);
+    format!("{title} is not running yet, and rbd-preflight has stopped waiting. {outlook}.")
+}
+
 /// Says that HA may still start the guest, and how to follow or withdraw the request.
 fn describe_pending_request(pve: &RealStart) -> Vec<String> {
     let guest = &pve.session.guest;
-    let mut lines = vec![format!(
-        "{} is not running yet, and rbd-preflight has stopped waiting. HA still has the request, \
-            and may start the guest at any time.",
-        text::title(guest)
-    )];
+    let mut lines = vec![not_running_yet(pve.session, STILL_REQUESTED)];
     if let Some(why) = pve.quote_failed_task() {
         lines.push(format!("One of HA's starts has failed: {why}"));
     }

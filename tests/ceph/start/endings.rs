@@ -49,6 +49,30 @@ fn the_time_is_up() {
     assert!(why.ends_with(&format!("Fix that, and run `rbd-preflight start {vmid}` again")));
 }
 
+/// The task's worker outlives the `qm` that is killed at the deadline, and starts the guest.
+#[test]
+fn the_start_is_still_under_way_when_the_time_is_up() {
+    for json in ["", "--json"] {
+        let (node, vmid) = healthy();
+        let script = "#!/bin/sh\ncd $RBD_PREFLIGHT_ROOT; while [ -e slow ]; do sleep 0.1; done\n";
+        executable(&node.path("/var/lib/vz/snippets/slow.sh"), script);
+        let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+        node.append(&config, "hookscript: local:snippets/slow.sh\n");
+        node.write("/slow", "");
+        let qm = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes/qm");
+        let script = format!("#!/bin/sh\nsetsid {qm} \"$@\" >/dev/null 2>&1 &\nwait $!\n");
+        executable(&node.path("/tools/qm"), &script);
+        let ran = start(&node, vmid, &format!("--yes --deadline 10 {json}"));
+        fs::remove_file(node.path("/slow")).unwrap();
+        let status = || in_shell(&node, &format!("qm status {vmid}")).stdout;
+        wait_until("the task to start the guest", HANG, || status().contains("running"));
+        stop(&node, vmid);
+        let said = if json.is_empty() { &ran.stdout } else { &ran.stderr };
+        assert!(ran.code == 124 && said.contains("is still working on its start"), "{ran:?}");
+        assert!(!said.contains("was not started"), "{ran:?}");
+    }
+}
+
 #[test]
 fn the_same_failure_comes_twice() {
     let (node, vmid) = healthy();
