@@ -82,7 +82,7 @@ impl<'a> RealStart<'a> {
     }
 
     /// Asks Proxmox VE to start the guest, through the HA manager if it is an HA resource. Returns
-    /// `None` if it is running, or else the start's output and the kernel messages logged meanwhile.
+    /// `None` if it is running, or else the start's output and the kernel's messages since.
     fn request_start(&self, request: StartRequest<'_>) -> Result<Option<StartOutput>> {
         let StartRequest { survey, deadline, script, .. } = request;
         let session = self.session;
@@ -108,7 +108,7 @@ impl<'a> RealStart<'a> {
                 return Ok(None);
             }
         } else if !managed && guest.hookscript.as_deref().and_then(ours).is_none() {
-            // No hook has recorded this start, so the next attempt would wait for its QEMU's watcher.
+            // No hook has recorded this start, so the next try would wait for its QEMU's watcher.
             note_start(root, survey);
         }
         let kernel = log.as_mut().and_then(|log| log.since().ok()).into_iter().flatten();
