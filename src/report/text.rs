@@ -493,7 +493,7 @@ pub fn event(event: RunEvent<'_>) -> Option<String> {
         }
         RunEvent::WaitsForFiles(error, longest) => {
             let seconds = longest.as_secs();
-            Some(format!("waiting up to {seconds} s for /etc/pve: {}", error_text(error)))
+            Some(format!("retrying for up to {seconds} s: {}", error_text(error)))
         }
         RunEvent::NotChecked(error) => {
             Some(format!("could not check again: {}", error_text(error)))
