@@ -40,16 +40,17 @@ fn await_return(pmxcfs: &Pmxcfs) {
 }
 
 /// QEMU cannot open the disk, so the second try of `start` turns its features off and on again.
-/// That try is swept.
+/// The sweep goes from the first `rbd` command of that reset to the end of the last.
 pub fn feature_reset(extent: Extent) -> Vec<String> {
     // Its many images would slow down the searches of other tests.
     let node = node_on(Lab::own(&[]));
-    let qm = format!(
-        "#!/bin/sh\ntest -e \"$RBD_PREFLIGHT_ROOT/etc/pve/{MARK}\"\n\
-            echo \"kvm: -drive file=rbd:rbd/vm-$2-disk-0,id=drive-scsi0: error opening\"\n\
-            echo 'start failed: QEMU exited with code 1' >&2\nexit 255\n"
-    );
-    executable(&node.path("/bin/qm"), &qm);
+    let qm = "#!/bin/sh\n\
+        echo \"kvm: -drive file=rbd:rbd/vm-$2-disk-0,id=drive-scsi0: error opening\"\n\
+        echo 'start failed: QEMU exited with code 1' >&2\nexit 255\n";
+    executable(&node.path("/bin/qm"), qm);
+    let mark = format!("test -e \"$RBD_PREFLIGHT_ROOT/etc/pve/{MARK}\"");
+    let rbd = format!("#!/bin/sh\n{mark}\n/usr/bin/rbd \"$@\"\ncode=$?\n{mark}\nexit $code\n");
+    executable(&node.path("/bin/rbd"), &rbd);
     sweep("a feature reset", &node, extent, 8, &|trial| {
         let (vmid, spec) = new_vm(&node, "ceph-librbd", "");
         let pmxcfs = trial.mount();
@@ -59,6 +60,7 @@ pub fn feature_reset(extent: Extent) -> Vec<String> {
         let features: Vec<String> = serde_json::from_value(image["features"].clone()).unwrap();
         require(features.join(",") == DEFAULT, "features stay off", output)?;
         require(image["flags"] == Value::Array(Vec::new()), "the object map is invalid", output)?;
+        // Under load, the run needs more accesses, so its outage may come before the reset.
         let is_reset = !node.journal().is_empty();
         require(is_reset || pmxcfs.progress().has_gone, "there is no reset", output)
     })

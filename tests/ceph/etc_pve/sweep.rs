@@ -18,7 +18,8 @@ const BRIEF: Duration = Duration::from_millis(700);
 const LONG: Duration = Duration::from_secs(17);
 /// How many accesses a sample tries.
 const SAMPLE_SIZE: usize = 6;
-/// If a run looks for this file in /etc/pve twice, only the accesses in between are swept.
+/// If a run looks for this file in /etc/pve, only the accesses between the first and the last time
+/// are swept.
 pub const MARK: &str = "mark";
 
 #[derive(Debug, Clone, Copy)]
@@ -105,9 +106,9 @@ pub fn sweep(name: &str, node: &Node, extent: Extent, width: usize, run: &Run<'_
         }
     }
     let wrong: usize = faults.values().map(Vec::len).sum();
-    let (count, seconds) = (accesses.len(), begun.elapsed().as_secs());
+    let seconds = begun.elapsed().as_secs();
     // The test runner shows lines with this indentation.
-    println!("    {name}: {count} accesses, {played} outages, {wrong} wrong ({seconds} s)");
+    println!("    {name}: {played} outages, {wrong} wrong ({seconds} s)");
     // The kernel's cache spares a fast run some accesses, so it may end before its outage.
     assert!(2 * played >= trials.len(), "{name}: most runs had no outage");
     let describe = |(what, runs): (&str, Vec<String>)| {
@@ -124,7 +125,7 @@ fn outages(extent: Extent, accesses: &[PathBuf]) -> Vec<Outage> {
         Vec::from_iter(numbered.map(|(number, _)| number))
     };
     let swept = match numbers_of(MARK)[..] {
-        [first, last] => first + 1..last,
+        [first, .., last] => first + 1..last,
         _ => 1..accesses.len() + 1,
     };
     let mut moments = Vec::new();
