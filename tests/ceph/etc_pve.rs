@@ -54,7 +54,7 @@ fn a_brief_outage_makes_no_service_report_or_store_something_false() {
 }
 
 #[test]
-#[ignore = "takes 20 minutes"]
+#[ignore = "takes 20 to 30 minutes"]
 fn no_outage_at_any_access_breaks_the_rule() {
     let all = [&OF_THE_HOOK[..], &[others::feature_reset], &OF_THE_SERVICES].concat();
     assert_no_faults(&all, Extent::Whole);
