@@ -167,7 +167,7 @@ pub struct Witness {
 
 /// What a run could know.
 #[derive(Default, Clone)]
-struct Knowledge {
+pub struct Knowledge {
     /// The other writers at each image, as of the last time that its watchers could be read.
     writers: BTreeMap<ImageId, Vec<Handle>>,
     /// The processes that had its device open, as of the last time that they could be read.
@@ -403,6 +403,18 @@ impl Cluster {
     pub fn note_failure(&mut self, pid: Pid) {
         self.witness(pid).has_failed_reading = true;
         self.witness(pid).was_blind = true;
+    }
+
+    /// Returns what a run knows before a survey.
+    pub fn knowledge_of(&mut self, pid: Pid) -> Knowledge {
+        self.witness(pid).known.clone()
+    }
+
+    /// /etc/pve has gone during a survey, which therefore shows no earlier cause to be gone.
+    pub fn note_outage(&mut self, pid: Pid, before: Knowledge) {
+        self.note_failure(pid);
+        self.witness(pid).known.causes.extend(before.causes);
+        self.outcome.count("surveys during which /etc/pve has gone");
     }
 
     pub fn note_kill(&mut self, pid: Pid) {

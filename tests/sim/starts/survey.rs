@@ -165,6 +165,7 @@ impl Tool<'_> {
         let mut images = p.machine().guest(self.vmid).disks.clone();
         images.retain(|image| only.is_none_or(|spec| image_of(spec) == *image));
 
+        let known_before = p.machine().knowledge_of(p.pid);
         let is_answered = p.request(self.node, until).is_ok();
         let mut survey = self.read_ceph(&p.machine(), guest, &images, is_answered);
         self.note_images(&images, is_answered);
@@ -198,8 +199,7 @@ impl Tool<'_> {
         }
         if !self.has_etc_pve() {
             trace!(p, "finds that /etc/pve has gone during the survey");
-            p.machine().note_failure(p.pid);
-            p.machine().outcome.count("surveys during which /etc/pve has gone");
+            p.machine().note_outage(p.pid, known_before);
             return Err(Outage::new("/etc/pve is empty").during(Some(survey)).into());
         }
         Ok(survey)
