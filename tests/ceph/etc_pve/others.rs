@@ -22,8 +22,10 @@ fn new_vm(node: &Node, storage: &str, more_config: &str) -> (u32, String) {
     (vmid, spec)
 }
 
-fn node_on(lab: Lab) -> Node {
-    let node = Node::on(lab);
+/// Returns a node with a Ceph of its own. The services would report what other tests leave behind,
+/// and the many images of the resets would slow those tests down.
+fn lone_node() -> Node {
+    let node = Node::on(Lab::own(&[]));
     node.write("/etc/rbd-preflight/config.yaml", SETTINGS);
     node
 }
@@ -42,8 +44,7 @@ fn await_return(pmxcfs: &Pmxcfs) {
 /// QEMU cannot open the disk, so the second try of `start` turns its features off and on again.
 /// The sweep goes from the first `rbd` command of that reset to the end of the last.
 pub fn feature_reset(extent: Extent) -> Vec<String> {
-    // Its many images would slow down the searches of other tests.
-    let node = node_on(Lab::own(&[]));
+    let node = lone_node();
     let qm = "#!/bin/sh\n\
         echo \"kvm: -drive file=rbd:rbd/vm-$2-disk-0,id=drive-scsi0: error opening\"\n\
         echo 'start failed: QEMU exited with code 1' >&2\nexit 255\n";
@@ -68,7 +69,7 @@ pub fn feature_reset(extent: Extent) -> Vec<String> {
 
 /// One guest is healthy. The other's storage has a broken ceph.conf, and that alarm has to stay.
 pub fn watcher(extent: Extent) -> Vec<String> {
-    let node = node_on(Lab::shared());
+    let node = lone_node();
     node.storage("broken", &format!("monhost {}; pool rbd", monitor_of(&node)));
     node.write("/etc/pve/priv/ceph/broken.conf", "[global\n");
     let (healthy, spec) = new_vm(&node, "ceph-librbd", "");
@@ -111,7 +112,7 @@ fn require_same_metrics(trial: &Trial<'_>, ran: &Ran, usual: &Ran) -> Result<(),
 }
 
 pub fn metrics(extent: Extent) -> Vec<String> {
-    let node = node_on(Lab::own(&[]));
+    let node = lone_node();
     new_vm(&node, "ceph-librbd", "");
     let check_all = || node.run(["check", "--all", "--prometheus"]);
     let usual = check_all();
@@ -123,7 +124,7 @@ pub fn metrics(extent: Extent) -> Vec<String> {
 
 /// The guest is HA's, and the other node answers that it could start there.
 pub fn rehearsal(extent: Extent) -> Vec<String> {
-    let node = node_on(Lab::shared());
+    let node = lone_node();
     let (vmid, _) = new_vm(&node, "ceph-librbd", "");
     node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n"));
     let mut answer: Value = node.run(["check", "--here", "--json"]).stdout.parse().unwrap();
