@@ -15,13 +15,13 @@ use crate::change::run_rbd::{failed, run_rbd, still_there, unless_busy};
 use crate::change::session::{GuestSession, intent};
 use crate::facts::ceph::map_invalidation::InvalidateMap;
 use crate::facts::krbd::holders;
+use crate::facts::outage::Outage;
 use crate::facts::pve::block_graph::{JOB, QemuBlockGraph, QemuDrive, Unused};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::flow::deadlines::PMXCFS_WAIT;
-use crate::flow::deadlines::TimeLimit;
+use crate::flow::deadlines::{PMXCFS_WAIT, TimeLimit};
 use crate::journal::permit::{ChangeGuard, Permit, Request};
 use crate::journal::run_lock::{LockName, RunLock, has_image, or_busy};
 use crate::journal::{Intent, Journal, JournalRecord, new_run_id};
@@ -110,8 +110,14 @@ impl RescueScene {
 
     /// Rereads the node and QEMU, but keeps the earlier results from Ceph.
     fn again(self, session: &GuestSession) -> Result<Self> {
-        let survey = retry_during_outage(PMXCFS_WAIT, || session.resurvey_node(&self.survey))?
-            .context("the guest's config has changed in the meantime")?;
+        let survey = match session.resurvey_node(&self.survey) {
+            // Those results would be too old after a wait for /etc/pve.
+            Err(error) if error.is::<Outage>() => {
+                let limit = session.policy.settings.check_deadline;
+                retry_during_outage(PMXCFS_WAIT, || session.survey_within(limit))?
+            }
+            result => result?.context("the guest's config has changed in the meantime")?,
+        };
         let mut scene = Self::of(session, survey)?;
         // QEMU names the files of its unused nodes only while the VM is paused.
         for node in scene.machine.unused.iter_mut().filter(|node| node.file.is_none()) {
