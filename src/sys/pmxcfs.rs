@@ -1,4 +1,4 @@
-//! The rule for an outage of /etc/pve, and the only code that notices one.
+//! The rule for an outage of /etc/pve, and how a reading notices one.
 //!
 //! /etc/pve is served by pmxcfs. While `pve-cluster` restarts, the directory is empty. After pmxcfs
 //! has crashed, every access fails, except that the kernel answers `stat` from its cache for up to
