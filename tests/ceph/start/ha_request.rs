@@ -6,6 +6,7 @@ use crate::common::node::{Node, Ran};
 use crate::common::{HANG, executable, wait_until};
 use serde_json::{Value, json};
 use std::fs;
+use std::process::Command;
 
 const RESOURCES: &str = "/etc/pve/ha/resources.cfg";
 const WAITS: &str = "/fakes.ha-waits";
@@ -18,6 +19,16 @@ fn with_slow_ha() -> (Node, u32) {
     set_status(&node, vmid, "stopped");
     node.write(WAITS, "");
     (node, vmid)
+}
+
+/// Lets HA work again, and waits until it has dealt with the queued requests. The stand-in has a
+/// process for each, which could otherwise overtake the next request.
+fn end_queue(node: &Node, vmid: u32) {
+    fs::remove_file(node.path(WAITS)).unwrap();
+    let manager = format!("local-manager vm:{vmid} ");
+    wait_until("HA's queue to be empty", HANG, || {
+        Command::new("pgrep").args(["-f", &manager]).output().unwrap().stdout.is_empty()
+    });
 }
 
 fn set_status(node: &Node, vmid: u32, state: &str) {
@@ -61,8 +72,8 @@ fn a_request_that_is_still_queued_can_be_seen_and_withdrawn() {
     assert!(!is_requested(&node));
 
     // Once HA has started the guest, the same line leaves it alone.
-    fs::remove_file(node.path(WAITS)).unwrap();
-    assert_eq!(start(&node, vmid, "--yes").code, 0);
+    end_queue(&node, vmid);
+    assert_eq!(start(&node, vmid, "--yes --deadline 60").code, 0);
     let late = in_shell(&node, &withdraw);
     stop(&node, vmid);
     assert!(late.code == 1 && late.stderr.contains("nothing was done"), "{late:?}");
