@@ -1,4 +1,4 @@
-//! Something happens between the decision to rescue or resume a guest and the first step.
+//! Something happens after the decision to rescue or resume a guest.
 
 use super::Guest;
 use crate::common::guest::USUAL;
@@ -8,6 +8,8 @@ use rbd_preflight::journal::run_lock::{LockName, RunLock};
 use rbd_preflight::sys::root::Root;
 use rbd_preflight::tools::rescue::change::{RescueOutcome, RescueScene, rescue};
 use rbd_preflight::tools::rescue::command::resume;
+use std::fs::rename;
+use std::thread::Scope;
 use std::time::Duration;
 
 /// Returns a fenced guest, and the scene that shows that it can be rescued.
@@ -50,4 +52,25 @@ fn a_rescue_does_not_take_an_image_from_another_run() {
     let ran = guest.rescue();
     assert_eq!(ran.code, 75, "{ran:?}");
     assert_untouched(&guest);
+}
+
+/// Takes /etc/pve away, and brings it back a second later.
+fn begin_outage<'a>(scope: &'a Scope<'a, '_>, guest: &'a Guest) {
+    let (mounted, away) = (guest.node.path("/etc/pve"), guest.node.path("/etc/pve.away"));
+    rename(&mounted, &away).unwrap();
+    scope.spawn(move || {
+        std::thread::sleep(Duration::from_secs(1));
+        rename(away, mounted).unwrap();
+    });
+}
+
+#[test]
+fn a_rescue_is_finished_although_etc_pve_goes_after_each_step() {
+    let (guest, session, scene) = fenced_guest();
+    let outcome = std::thread::scope(|scope| {
+        rescue(&session, &scene.survey, &|_| true, &|_| begin_outage(scope, &guest))
+    });
+    assert!(matches!(outcome.unwrap(), RescueOutcome::Done));
+    guest.writes_on();
+    guest.assert_whole();
 }
