@@ -33,6 +33,7 @@ use crate::sys::limited_read::read_config;
 use crate::sys::retry::until_ok;
 use crate::sys::root::Root;
 use anyhow::Result;
+use libc::{EMFILE, ENFILE, ENOMEM};
 use std::io::ErrorKind::{NotFound, PermissionDenied};
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ enum Pmxcfs {
     /// It answers, with the line of [`VERSION_FILE`] that has its start time. There is no such line
     /// for a user who may not read that file, or in a plain directory tree.
     Serving(Option<String>),
+    /// This process lacks the resources to ask, so its other reads fail with that error too.
+    Unknown,
 }
 
 impl Pmxcfs {
@@ -63,6 +66,9 @@ impl Pmxcfs {
                 } else {
                     Self::Away
                 }
+            }
+            Err(error) if matches!(error.raw_os_error(), Some(EMFILE | ENFILE | ENOMEM)) => {
+                Self::Unknown
             }
             Err(_) => Self::Away,
         }
@@ -93,10 +99,12 @@ impl<'a> OutageCheck<'a> {
 
     /// Fails if /etc/pve was away at any time since the beginning.
     pub fn end(self) -> Result<(), Outage> {
-        match Pmxcfs::ask(self.root) {
-            Pmxcfs::Away => Err(Outage::new(self.root.pmxcfs_is_away())),
-            now if now == self.before => Ok(()),
-            Pmxcfs::Serving(_) => Err(Outage { is_over: true, ..Outage::new(RESTARTED) }),
+        let over = || Outage { is_over: true, ..Outage::new(RESTARTED) };
+        match (self.before, Pmxcfs::ask(self.root)) {
+            (_, Pmxcfs::Away) => Err(Outage::new(self.root.pmxcfs_is_away())),
+            (Pmxcfs::Away, _) => Err(over()),
+            (Pmxcfs::Serving(before), Pmxcfs::Serving(now)) if now != before => Err(over()),
+            _ => Ok(()),
         }
     }
 }
@@ -140,8 +148,10 @@ pub fn retry_during_outage<T>(wait: Duration, mut attempt: impl FnMut() -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::own_process::in_own_process;
     use crate::testing::{make_unreadable, put, tree};
     use anyhow::bail;
+    use std::process::Command;
 
     fn start(root: &Root, at: u32, guest_list: u32) {
         let text = format!("{{\n\"starttime\": {at},\n\"vmlist\": {guest_list},\n}}\n");
@@ -180,6 +190,20 @@ mod tests {
         assert_eq!(noticed(|root| start(root, 100, 2)), None);
         let (_directory, root) = tree::<&str>(&[]);
         assert!(OutageCheck::begin_if_mounted(&root).unwrap().end().is_ok());
+    }
+
+    #[test]
+    fn a_lack_of_file_descriptors_is_not_blamed_on_pmxcfs() {
+        in_own_process(|_| {
+            let (_directory, root) = node();
+            let check = OutageCheck::begin(&root);
+            let limit = ["--nofile=3:", "--pid", &std::process::id().to_string()];
+            assert!(Command::new("prlimit").args(limit).status().unwrap().success());
+            assert!(check.end().is_ok());
+            let read = || Ok(read_config(root.path("/etc/pve/nodes/pve1/x"))?);
+            let error = read_without_outage(&root, Duration::ZERO, read).unwrap_err();
+            assert!(error.to_string().contains("Too many open files"), "{error}");
+        });
     }
 
     #[test]
