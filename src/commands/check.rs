@@ -14,7 +14,7 @@ use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::PMXCFS_WAIT;
-use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
+use crate::node::many_guests::{BulkSurveyOptions, survey_and_judge};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::findings::Code;
 use crate::read::pve::active_tasks::TasksBeforeSurvey;
@@ -56,9 +56,9 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
         Some(file) => of_saved(file)?,
         None => match guests::vmids(root, &options.guests)?.first() {
             Some(vmid) => {
-                let report = read_without_outage(root, pmxcfs_wait(options), || {
+                let report = read_within_deadline(root, options, |time_left| {
                     refuse_lost_guest(root, *vmid)?;
-                    of_guest(root, &Checker::new(root, despite_mode), *vmid, options)
+                    of_guest(root, &Checker::new(root, despite_mode), *vmid, time_left)
                 })?;
                 if let Some(file) = &options.save_survey {
                     save(file, &report.survey)?;
@@ -93,9 +93,22 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
     Ok(report.start_verdict().exit())
 }
 
-/// Returns how long to wait for /etc/pve if it goes away during the check.
-fn pmxcfs_wait(options: &CheckOptions) -> Duration {
-    options.deadline.map_or(PMXCFS_WAIT, |seconds| PMXCFS_WAIT.min(Duration::from_secs(seconds)))
+/// Calls `read` with the time that is left of `--deadline`, and again after an outage of /etc/pve.
+fn read_within_deadline<T>(
+    root: &Root,
+    options: &CheckOptions,
+    read: impl Fn(Option<Duration>) -> Result<T>,
+) -> Result<T> {
+    let deadline = options.deadline.map(Duration::from_secs);
+    let wait = deadline.map_or(PMXCFS_WAIT, |deadline| deadline.min(PMXCFS_WAIT));
+    let began = Instant::now();
+    read_without_outage(root, wait, || {
+        // The first reading must get all of the time. With a little less than `connect_timeout`,
+        // it could not call a cluster unreachable.
+        let spent = began.elapsed().as_secs();
+        let left = options.deadline.map(|seconds| seconds.saturating_sub(spent).max(1));
+        read(left.map(Duration::from_secs))
+    })
 }
 
 /// Rejects a `--storage` that cannot match, because a typo would keep monitoring green forever.
@@ -127,8 +140,9 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
     ensure!(options.save_survey.is_none(), "--save-survey works for one guest at a time");
     let began = Instant::now();
     let at = time::now().as_secs();
-    let (mut results, nodes) = read_without_outage(root, pmxcfs_wait(options), || {
-        let results = look_at_many(root, &Checker::new(root, checker.despite_mode), options)?;
+    let (mut results, nodes) = read_within_deadline(root, options, |time_left| {
+        let checker = Checker::new(root, checker.despite_mode);
+        let results = look_at_many(root, &checker, options, time_left)?;
         Ok((results, ask_nodes_for_metrics(root, options, began)))
     })?;
     refuse_unmatched_storage(root, &results.reports, options)?;
@@ -152,11 +166,16 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
     Ok(gravest(results.reports.iter().map(|report| report.start_verdict().exit()).chain([unread])))
 }
 
-fn look_at_many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<GuestReports> {
+fn look_at_many(
+    root: &Root,
+    checker: &Checker,
+    options: &CheckOptions,
+    time_left: Option<Duration>,
+) -> Result<GuestReports> {
     let survey_options = BulkSurveyOptions {
         // For a rehearsal it is only an upper limit, so a dead cluster takes no longer than usual.
-        deadline: options.deadline.filter(|_| !options.here).map(Duration::from_secs),
-        at_most: options.deadline.filter(|_| options.here).map(Duration::from_secs),
+        deadline: time_left.filter(|_| !options.here),
+        at_most: time_left.filter(|_| options.here),
         patient: false,
         is_acting: false,
         despite_mode: checker.despite_mode,
@@ -172,7 +191,7 @@ fn look_at_many(root: &Root, checker: &Checker, options: &CheckOptions) -> Resul
         };
         let tasks = TasksBeforeSurvey::read(root);
         let judge = |survey, policy: &Policy| checker.judge(survey, &tasks, policy);
-        look_at_guests(root, &files, survey_options, &judge)
+        survey_and_judge(root, &files, survey_options, &judge)
     }
 }
 
@@ -231,14 +250,13 @@ fn of_guest(
     root: &Root,
     checker: &Checker,
     vmid: u32,
-    options: &CheckOptions,
+    time_left: Option<Duration>,
 ) -> Result<GuestReport> {
     let mut session = GuestSession::open(root, vmid)?;
     // Read the disks as if `mode: check` were set, but assess them with the real settings.
     let policy = session.policy.clone();
     session.policy = policy.clone().reading_all_disks();
-    let deadline =
-        options.deadline.map_or(session.policy.settings.check_deadline, Duration::from_secs);
+    let deadline = time_left.unwrap_or(session.policy.settings.check_deadline);
     let end = time::since_boot() + deadline;
     let mut tasks = TasksBeforeSurvey::read(root);
     let mut report = assess(session.survey_within(deadline)?, &session.policy);

@@ -24,6 +24,7 @@ use anyhow::Result;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The caller has to wrap this in [`crate::sys::pmxcfs::read_without_outage`].
 pub fn look_at_this_node(root: &Root, options: BulkSurveyOptions) -> Result<GuestReports> {
     let homes: BTreeMap<u32, GuestFile> =
         all_guests(root)?.into_iter().map(|file| (file.vmid, file)).collect();
@@ -40,7 +41,7 @@ pub fn look_at_this_node(root: &Root, options: BulkSurveyOptions) -> Result<Gues
         homes: &homes,
         unloadable: unloadable.map(|error| error_text(&error)),
     };
-    let mut results = many_guests::look_at_guests(root, &here, options, &|survey, policy| {
+    let mut results = many_guests::survey_and_judge(root, &here, options, &|survey, policy| {
         rehearsal.judge(survey, policy)
     })?;
     for unread in &mut results.unread {

@@ -50,7 +50,8 @@ pub fn look_at_guests<Report>(
     read_without_outage(root, Duration::ZERO, || survey_and_judge(root, files, options, judge))
 }
 
-fn survey_and_judge<Report>(
+/// Like [`look_at_guests`], for a caller that wraps a larger reading in [`read_without_outage`].
+pub fn survey_and_judge<Report>(
     root: &Root,
     files: &[GuestFile],
     options: BulkSurveyOptions,

@@ -6,6 +6,10 @@ mod others;
 mod pmxcfs;
 mod sweep;
 
+use crate::common::node::{Node, new_vmid};
+use crate::common::{HANG, wait_until};
+use std::net::TcpListener;
+use std::time::Duration;
 use sweep::{Extent, Fault};
 
 /// Settings with which a busy machine causes no timeout, and a second writer is refused at once.
@@ -51,6 +55,34 @@ fn a_brief_outage_leaves_no_features_off() {
 #[test]
 fn a_brief_outage_makes_no_service_report_or_store_something_false() {
     assert_no_faults(&OF_THE_SERVICES, Extent::Sample);
+}
+
+/// Returns how long `check --deadline 10` takes if the monitor is silent, and pmxcfs restarts
+/// meanwhile. `guests` is given the VMID, and returns the argument that selects the guest.
+fn time_interrupted_check(guests: fn(u32) -> String) -> Duration {
+    let (node, vmid) = (Node::new(), new_vmid());
+    let monitor = TcpListener::bind("127.0.0.1:0").unwrap();
+    monitor.set_nonblocking(true).unwrap();
+    node.write("/etc/rbd-preflight/config.yaml", SETTINGS);
+    node.storage("silent", &format!("monhost {}; pool rbd", monitor.local_addr().unwrap()));
+    node.vm(vmid, &format!("scsi0: silent:vm-{vmid}-disk-0\n"));
+    node.write("/etc/pve/.version", "\"starttime\": 100,\n");
+    std::thread::scope(|scope| {
+        let check = scope.spawn(|| node.run(["check", &guests(vmid), "--deadline", "10"]));
+        wait_until("the check to connect", HANG, || monitor.accept().is_ok());
+        node.write("/etc/pve/.version", "\"starttime\": 101,\n");
+        let ran = check.join().unwrap();
+        assert!(ran.stdout.contains(&vmid.to_string()), "{ran:?}");
+        ran.took
+    })
+}
+
+#[test]
+fn a_check_that_reads_again_does_not_begin_its_deadline_anew() {
+    for guests in [|vmid: u32| vmid.to_string(), |_| "--all".to_owned()] {
+        let mut times = (0..3).map(|_| time_interrupted_check(guests));
+        assert!(times.any(|took| took < Duration::from_secs(16)), "{}", guests(0));
+    }
 }
 
 #[test]
