@@ -103,9 +103,18 @@ impl CheckProgress {
     }
 
     /// Returns a report for the risks that only an interrupted survey has seen.
-    fn into_interrupted_report(self) -> Option<GuestReport> {
-        let survey = self.interrupted_survey?;
-        Some(GuestReport { survey, findings: Vec::new(), actions: self.changes })
+    fn interrupted_report(&self) -> Option<GuestReport> {
+        let survey = self.interrupted_survey.clone()?;
+        Some(GuestReport { survey, findings: Vec::new(), actions: self.changes.clone() })
+    }
+
+    /// A change that was never tried has not failed, so a start checks again before it gives up.
+    fn postpone_untried_repairs(&self, findings: &mut [Finding], policy: &Policy) {
+        if self.has_untried_change && policy.trigger.starts() {
+            for finding in findings {
+                finding.remedy.unrepaired_for_now = finding.remedy.unrepaired.is_some();
+            }
+        }
     }
 
     fn into_report(
@@ -114,12 +123,7 @@ impl CheckProgress {
         mut findings: Vec<Finding>,
         policy: &Policy,
     ) -> GuestReport {
-        // A change that was never tried has not failed, so a start checks again before it gives up.
-        if self.has_untried_change && policy.trigger.starts() {
-            for finding in &mut findings {
-                finding.remedy.unrepaired_for_now = finding.remedy.unrepaired.is_some();
-            }
-        }
+        self.postpone_untried_repairs(&mut findings, policy);
         GuestReport { survey, findings, actions: self.changes }
     }
 }
@@ -228,8 +232,10 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             let survey = match self.survey(&mut check) {
                 Ok(survey) => Survey { history: check.changes.clone(), ..survey },
                 Err(error) => {
-                    let last = last_report.or_else(|| check.into_interrupted_report());
-                    return self.keep_refusal(last, error);
+                    let last = last_report.or_else(|| check.interrupted_report());
+                    let mut report = self.keep_refusal(last, error)?;
+                    check.postpone_untried_repairs(&mut report.findings, policy);
+                    return Ok(report);
                 }
             };
             let findings = self.diagnose(&survey);

@@ -3,6 +3,7 @@
 use super::*;
 use crate::diagnose::start_verdict::Verdict;
 use crate::rbd::findings::Code;
+use crate::tests::values::{KERNEL, fence, map};
 use anyhow::anyhow;
 
 fn away() -> Outage {
@@ -157,6 +158,25 @@ fn a_writer_that_only_the_survey_before_a_change_has_seen_stands_too() {
     let report = world.repair(&before_start());
     assert!(report.finding(Code::InUseElsewhere).is_some(), "{:?}", report.findings);
     assert_eq!(world.count(Call::Change), 0);
+}
+
+#[test]
+fn a_risk_whose_repair_was_never_tried_keeps_its_usual_wait() {
+    let mut dead = sample_survey();
+    map(&mut dead, KRBD).options = Some("name=admin,noshare".to_owned());
+    fence(&mut dead, KERNEL);
+    let surveys = Cell::new(0);
+    let mut world = Scripted::new(move |now| match surveys.replace(surveys.get() + 1) {
+        0 => Ok(dead.clone()),
+        // The survey before the unmap does not ask for it.
+        1 => Ok(sample_survey()),
+        2 => interrupted(dead.clone()),
+        _ if now < PMXCFS_WAIT + seconds(5) => Err(away().into()),
+        _ => Ok(sample_survey()),
+    });
+    world.result = ActionResult::withheld("it is no longer needed");
+    assert_eq!(world.repair(&before_start()).verdict(), Verdict::Ready);
+    assert_eq!(world.found.take(), [Code::MappingDead]);
 }
 
 #[test]
