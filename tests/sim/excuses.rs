@@ -21,40 +21,40 @@ const fn excuse(usual: u32, what: &'static str) -> Excuse {
 }
 
 // Starts: what no tool can prevent. `starts/invariants.rs` explains each.
-pub const OPENED_AFTER_LOOK: Excuse = excuse(2_640, "a client opens an image after the last look");
+pub const OPENED_AFTER_LOOK: Excuse = excuse(2_808, "a client opens an image after the last look");
 pub const TAKEN_FOR_OTHER_RUN: Excuse =
     excuse(2_507, "a client is taken for another run of the tool");
-pub const FENCED_WITHOUT_WATCH: Excuse = excuse(3_016, "a client without a watch is fenced");
-pub const FENCED_BY_OTHERS: Excuse = excuse(10_987, "QEMU or Proxmox VE fences a living client");
+pub const FENCED_WITHOUT_WATCH: Excuse = excuse(3_034, "a client without a watch is fenced");
+pub const FENCED_BY_OTHERS: Excuse = excuse(10_969, "QEMU or Proxmox VE fences a living client");
 pub const MAP_IN_DOUBT: Excuse = excuse(1, "a device is taken for that of a killed run");
-pub const DEVICE_NOT_UNMAPPED: Excuse = excuse(403, "a refused start cannot unmap its device");
+pub const DEVICE_NOT_UNMAPPED: Excuse = excuse(408, "a refused start cannot unmap its device");
 pub const DEVICE_OF_KILLED_RUN: Excuse =
     excuse(1, "a killed run's device on the other node prevents a repair");
 
 // Starts: what we have chosen.
 pub const WATCHERS_UNREAD: Excuse =
-    excuse(2_692, "a start goes on beside a writer it could not read");
+    excuse(2_539, "a start goes on beside a writer it could not read");
 pub const KILLED_BEFORE_LOOK: Excuse =
     excuse(1_751, "a hook is killed before it has seen a writer");
-pub const IMAGE_UNREAD: Excuse = excuse(4_227, "a start goes on although its disk was never read");
-pub const SHARED_DISK: Excuse = excuse(837, "a second writer gets in by `shared_disks`");
-pub const RESUMED_BACKUP: Excuse = excuse(598, "a second writer gets in by resuming a backup");
-pub const BEHIND_NAT: Excuse = excuse(30, "a writer behind NAT is taken for an exited QEMU");
-pub const ONE_LOOK_BY_HA: Excuse = excuse(3_028, "a start by HA fences an owner after one look");
-pub const ONE_LOOK_BY_READER: Excuse = excuse(1_698, "a start that only reads takes one look");
-pub const ONE_LOOK_IN_A_HURRY: Excuse = excuse(498, "a start that is short of time takes one look");
+pub const IMAGE_UNREAD: Excuse = excuse(4_020, "a start goes on although its disk was never read");
+pub const SHARED_DISK: Excuse = excuse(845, "a second writer gets in by `shared_disks`");
+pub const RESUMED_BACKUP: Excuse = excuse(602, "a second writer gets in by resuming a backup");
+pub const BEHIND_NAT: Excuse = excuse(31, "a writer behind NAT is taken for an exited QEMU");
+pub const ONE_LOOK_BY_HA: Excuse = excuse(2_996, "a start by HA fences an owner after one look");
+pub const ONE_LOOK_BY_READER: Excuse = excuse(1_695, "a start that only reads takes one look");
+pub const ONE_LOOK_IN_A_HURRY: Excuse = excuse(502, "a start that is short of time takes one look");
 pub const ONE_LOOK_IN_TROUBLE: Excuse =
-    excuse(2_321, "a start that meets a failure or a migration takes one look");
+    excuse(2_333, "a start that meets a failure or a migration takes one look");
 pub const ONE_LOOK_LEFT_TO_QEMU: Excuse =
-    excuse(7_354, "a start takes one look at an image in use, or at an owner with its own address");
+    excuse(7_330, "a start takes one look at an image in use, or at an owner with its own address");
 pub const OTHER_IMAGES_UNSEEN: Excuse =
-    excuse(299, "a start by HA misses an owner's watch on another guest's image");
-pub const LOCK_BESIDE_READER: Excuse = excuse(526, "a lock is broken beside a reader");
-pub const OWN_CLIENT_FENCED: Excuse = excuse(128, "a client of the tool itself is fenced");
+    excuse(280, "a start by HA misses an owner's watch on another guest's image");
+pub const LOCK_BESIDE_READER: Excuse = excuse(531, "a lock is broken beside a reader");
+pub const OWN_CLIENT_FENCED: Excuse = excuse(131, "a client of the tool itself is fenced");
 pub const RECORD_LOST: Excuse = excuse(1, "features stay off because their record was removed");
 pub const BUSY_CALLED_DEAD: Excuse = excuse(1, "a busy device is reported as dead");
 pub const REPAIR_LEFT_OUT: Excuse =
-    excuse(269, "a start leaves out a repair that it does not need");
+    excuse(275, "a start leaves out a repair that it does not need");
 pub const UNKNOWN_READER: Excuse = excuse(10_492, "a safe start is refused for an unknown reader");
 
 // Boots. `boots/invariants.rs` explains each.
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     fn assert_usual_with(count: u64) {
-        let one_in_ten = excuse(10_000, "an excuse");
+        let one_in_ten = excuse(200, "an excuse");
         ExcuseCounts([(one_in_ten, count)].into()).assert_usual(1000);
     }
 
