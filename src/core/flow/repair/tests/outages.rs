@@ -160,6 +160,23 @@ fn a_writer_that_only_the_survey_before_a_change_has_seen_stands_too() {
     assert_eq!(world.count(Call::Change), 0);
 }
 
+/// Only the result of the map shows this client, and no survey.
+#[test]
+fn a_writer_that_a_failed_map_has_met_stands_if_the_next_survey_is_interrupted() {
+    let surveys = Cell::new(0);
+    let mut world = Scripted::new(move |_| match surveys.replace(surveys.get() + 1) {
+        // The survey that plans the map, and the reading of the node before it.
+        0 | 1 => Ok(sample_survey()),
+        2 => interrupted(sample_survey()),
+        _ => Err(away().into()),
+    });
+    world.result = ActionResult::Failed { errno: Some(libc::EROFS), message: String::new() };
+    let report = world.repair(&Policy::default().on(Trigger::BeforeStart));
+    assert_eq!(world.count(Call::Change), 1);
+    assert_eq!(report.verdict(), Verdict::Refused);
+    assert!(report.finding(Code::InUseElsewhere).is_some(), "{:?}", report.findings);
+}
+
 #[test]
 fn a_risk_whose_repair_was_never_tried_keeps_its_usual_wait() {
     let mut dead = sample_survey();
