@@ -83,6 +83,9 @@ class Disk:
     def __init__(self, conf: str, pool: rados.Ioctx, name: str) -> None:
         self.conf, self.pool, self.name = conf, pool, name
         self.opened: dict[str | None, rbd.Image] = {}
+        # These are never closed. librbd can abort the process if a snapshot or a clone is closed
+        # right after it was opened read-only (see `OPEN_FOR` in src/read/ceph/ffi.rs).
+        self.forgotten: list[rbd.Image] = []
         # The image's snapshot for each snapshot of its group. librbd finds those only by ID.
         self.group_ids: dict[str, int] = {}
 
@@ -95,7 +98,7 @@ class Disk:
             yield image
 
     def peek(self, snapshot: str | None = None) -> rbd.Image:
-        """Opens the image read-only, and keeps it open until `forget`."""
+        """Opens the image read-only, which needs no watch, and reuses it until `forget`."""
         if snapshot in self.opened:
             return self.opened[snapshot]
         if snapshot in self.group_ids:
@@ -111,8 +114,8 @@ class Disk:
 
     def forget(self) -> None:
         """A client that only reads does not learn of changes."""
-        while self.opened:
-            self.opened.popitem()[1].close()
+        self.forgotten += self.opened.values()
+        self.opened.clear()
 
     def read(self, snapshot: str | None = None, suffix: str = "") -> bytes:
         with contextlib.nullcontext(self.peek(snapshot)) if snapshot else self.open(suffix) as image:
@@ -532,9 +535,11 @@ class Life:
 
 def main() -> None:
     program, conf, vmid, seed = sys.argv[1:]
+    # The variable keeps Python from closing the life's images before the exit.
+    life = Life(program, conf, vmid, int(seed))
     status = 0
     try:
-        Life(program, conf, vmid, int(seed)).play()
+        life.play()
     except ExcusedError as excuse:
         print(f"excused: {excuse}", flush=True)
     except DifferenceError as difference:
