@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     fn assert_usual_with(count: u64) {
-        let one_in_ten = excuse(200, "an excuse");
+        let one_in_ten = excuse(10_000, "an excuse");
         ExcuseCounts([(one_in_ten, count)].into()).assert_usual(1000);
     }
 
