@@ -12,6 +12,7 @@ use crate::commands::{
 };
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
+use crate::facts::outage::Outage;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::node::many_guests::{BulkSurveyOptions, survey_and_judge};
@@ -27,7 +28,7 @@ use crate::report::text::{self, Detail};
 use crate::report::{deferred_starts, json, prometheus};
 use crate::settings::Settings;
 use crate::settings::policy::Policy;
-use crate::sys::pmxcfs::read_without_outage;
+use crate::sys::pmxcfs::{ensure_mounted, read_without_outage, retry_during_outage};
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time;
@@ -42,6 +43,8 @@ const DEVICE_CLOSE_WAIT: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(500);
 /// Extra delay before the second survey, because observation times are stored in whole seconds.
 const ROUNDING_MARGIN: Duration = Duration::from_millis(1100);
+/// The time that a reading gets if an outage of /etc/pve has used up `--deadline`.
+const SHORTEST_READING: Duration = Duration::from_secs(1);
 
 /// Checks each guest and prints its report. Returns the most severe exit code.
 pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
@@ -94,21 +97,31 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
 }
 
 /// Calls `read` with the time that is left of `--deadline`, and again after an outage of /etc/pve.
+/// The wait for /etc/pve ends at that deadline too.
 fn read_within_deadline<T>(
     root: &Root,
     options: &CheckOptions,
     read: impl Fn(Option<Duration>) -> Result<T>,
 ) -> Result<T> {
-    let deadline = options.deadline.map(Duration::from_secs);
-    let wait = deadline.map_or(PMXCFS_WAIT, |deadline| deadline.min(PMXCFS_WAIT));
     let began = Instant::now();
-    read_without_outage(root, wait, || {
-        // The first reading must get all of the time. With a little less than `connect_timeout`,
-        // it could not call a cluster unreachable.
+    // This counts whole seconds, because the first reading must get all of the time. With a little
+    // less than `connect_timeout`, it could not call a cluster unreachable.
+    let time_left = || {
         let spent = began.elapsed().as_secs();
-        let left = options.deadline.map(|seconds| seconds.saturating_sub(spent).max(1));
-        read(left.map(Duration::from_secs))
-    })
+        options.deadline.map(|seconds| Duration::from_secs(seconds.saturating_sub(spent)))
+    };
+    let attempt = || {
+        let read = || read(time_left().map(|left| left.max(SHORTEST_READING)));
+        read_without_outage(root, Duration::ZERO, read)
+    };
+    ensure_mounted(root)?;
+    match attempt() {
+        Err(error) if error.is::<Outage>() => {
+            let wait = time_left().map_or(PMXCFS_WAIT, |left| left.min(PMXCFS_WAIT));
+            retry_during_outage(wait, attempt)
+        }
+        result => result,
+    }
 }
 
 /// Rejects a `--storage` that cannot match, because a typo would keep monitoring green forever.

@@ -6,7 +6,7 @@ mod others;
 mod pmxcfs;
 mod sweep;
 
-use crate::common::node::{Node, new_vmid};
+use crate::common::node::{Node, Ran, new_vmid};
 use crate::common::{HANG, wait_until};
 use std::net::TcpListener;
 use std::time::Duration;
@@ -57,10 +57,14 @@ fn a_brief_outage_makes_no_service_report_or_store_something_false() {
     assert_no_faults(&OF_THE_SERVICES, Extent::Sample);
 }
 
-/// Returns how long `check --deadline 10` takes if the monitor is silent, and pmxcfs restarts
-/// meanwhile. `guests` is given the VMID, and returns the argument that selects the guest.
-fn time_interrupted_check(guests: fn(u32) -> String) -> Duration {
-    let (node, vmid) = (Node::new(), new_vmid());
+/// Is given a VMID, and returns the argument of `check` that selects the guest.
+type Selection = fn(u32) -> String;
+
+const ONE_AND_ALL: [Selection; 2] = [|vmid| vmid.to_string(), |_| "--all".to_owned()];
+
+/// Runs `check --deadline 10` against a silent monitor, and calls `outage` once it has connected.
+fn interrupted_check(vmid: u32, guests: Selection, outage: fn(&Node)) -> Ran {
+    let node = Node::new();
     let monitor = TcpListener::bind("127.0.0.1:0").unwrap();
     monitor.set_nonblocking(true).unwrap();
     node.write("/etc/rbd-preflight/config.yaml", SETTINGS);
@@ -70,17 +74,38 @@ fn time_interrupted_check(guests: fn(u32) -> String) -> Duration {
     std::thread::scope(|scope| {
         let check = scope.spawn(|| node.run(["check", &guests(vmid), "--deadline", "10"]));
         wait_until("the check to connect", HANG, || monitor.accept().is_ok());
-        node.write("/etc/pve/.version", "\"starttime\": 101,\n");
-        let ran = check.join().unwrap();
-        assert!(ran.stdout.contains(&vmid.to_string()), "{ran:?}");
-        ran.took
+        outage(&node);
+        check.join().unwrap()
     })
 }
 
 #[test]
 fn a_check_that_reads_again_does_not_begin_its_deadline_anew() {
-    for guests in [|vmid: u32| vmid.to_string(), |_| "--all".to_owned()] {
-        let mut times = (0..3).map(|_| time_interrupted_check(guests));
+    let restart = |node: &Node| node.write("/etc/pve/.version", "\"starttime\": 101,\n");
+    for guests in ONE_AND_ALL {
+        let mut times = (0..3).map(|_| {
+            let vmid = new_vmid();
+            let ran = interrupted_check(vmid, guests, restart);
+            assert!(ran.stdout.contains(&vmid.to_string()), "{ran:?}");
+            ran.took
+        });
+        assert!(times.any(|took| took < Duration::from_secs(16)), "{}", guests(0));
+    }
+}
+
+#[test]
+fn a_check_does_not_wait_for_etc_pve_past_its_deadline() {
+    let crash = |node: &Node| {
+        let version = node.path("/etc/pve/.version");
+        std::fs::remove_file(&version).unwrap();
+        std::fs::create_dir(&version).unwrap();
+    };
+    for guests in ONE_AND_ALL {
+        let mut times = (0..3).map(|_| {
+            let ran = interrupted_check(new_vmid(), guests, crash);
+            assert!(ran.code == 1 && ran.stderr.contains("pve-cluster"), "{ran:?}");
+            ran.took
+        });
         assert!(times.any(|took| took < Duration::from_secs(16)), "{}", guests(0));
     }
 }
