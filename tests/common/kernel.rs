@@ -24,6 +24,8 @@ const LIMIT: Duration = Duration::from_secs(300);
 const WITNESS: &str = "pool2/witness";
 /// The script that stands in for a running guest, or for any process that has a device open.
 const HOLDER: &str = "/usr/local/lib/lab-holder.py";
+/// The kernel numbers its watches from here, and a lock is named after its owner's watch.
+const FIRST_KERNEL_COOKIE: u64 = 0xffff_0000_0000_0000;
 
 /// A storage on the nodes, defined by tests/lab/pve-tree or in [`MORE_STORAGES`].
 #[derive(Debug)]
@@ -775,6 +777,20 @@ impl KernelNode<'_> {
     /// stand-ins.
     pub fn left_running(&self) -> String {
         self.must(LEFT_RUNNING)
+    }
+
+    /// Call this after killing the tool. Its `rbd` may have died with a disk's lock, and the next
+    /// run then blocklists that client. This never excuses a kernel client, or a run that goes on.
+    pub fn note_killed_lock_owners(&self, disks: &[Disk]) {
+        for disk in disks {
+            let lockers = self.kernel.rbd_json(&["lock", "ls", &disk.spec()]);
+            let Some(locker) = lockers.get(0) else { continue };
+            let cookie = locker["id"].as_str().unwrap().strip_prefix("auto ").unwrap();
+            let is_librbd = cookie.parse::<u64>().unwrap() < FIRST_KERNEL_COOKIE;
+            if is_librbd && self.left_running().is_empty() {
+                self.kernel.is_dead(locker["address"].as_str().unwrap());
+            }
+        }
     }
 
     /// Kills the node as a power cut would, leaving its locks and watches behind. Its clients may

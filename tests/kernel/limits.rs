@@ -133,6 +133,7 @@ fn killed_at_ten_moments_of_a_repair() {
             wait_until("its children died with it", Duration::from_secs(10), || {
                 node.left_running().is_empty()
             });
+            node.note_killed_lock_owners(&disks);
             let ran = node.hook(vmid);
             say(&format!(
                 "killed after {moment:.1} s ({}); ready {:.1} s later",

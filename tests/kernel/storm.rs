@@ -268,6 +268,9 @@ fn play(kernel: &Kernel, event: Event, guests: &mut [Guest], victim: usize) {
                 tenths / 10,
                 tenths % 10
             ));
+            for guest in guests.iter().filter(|guest| guest.node.is(node)) {
+                node.note_killed_lock_owners(&guest.disks);
+            }
         }
         Event::Backup => {
             let ran = guests[victim].in_container("backup");
