@@ -1,8 +1,8 @@
 //! That a guest's own hookscript has succeeded in pre-start, stored in
 //! `/run/rbd-preflight/pre-start,VMID`. So it counts only on this node, and in this boot.
 
-use crate::flow::deferred_starts::own_script::ScriptSuccess;
 use crate::journal::run_files::{read_json, write_json};
+use crate::plan::tries::ScriptSuccess;
 use crate::sys::private_dir::{PrivateDir, RUN};
 use crate::sys::root::Root;
 use anyhow::Result;

@@ -65,6 +65,9 @@ pub const DISK_STAYS_IN_USE: Excuse =
 pub const HELD_BACK: Excuse = excuse(351, "a guest stays down because another may need its disk");
 pub const NO_ROUTE: Excuse =
     excuse(0, "a guest stays down whose script has not opened its storage");
+pub const SCRIPT_SAYS_NO: Excuse = excuse(9_000, "a guest stays down because its script says no");
+pub const SCRIPT_CANNOT_RUN_TWICE: Excuse =
+    excuse(9_000, "a guest stays down because its script cannot run twice");
 pub const SHORT_OUTAGE_MISSED: Excuse = excuse(0, "a guest fails in an outage too short to notice");
 pub const OTHER_FAULT: Excuse = excuse(335, "a guest fails for a reason that is not Ceph");
 pub const LEFT_TO_HA: Excuse = excuse(0, "a restart by HA fails before the hook");

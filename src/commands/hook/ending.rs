@@ -3,7 +3,7 @@
 //!
 //! The guest's own script runs first in pre-start, pre-stop and post-stop, and last otherwise. It
 //! has no time limit. If it fails in pre-start, the hook ends the same way and checks nothing.
-//! If it has succeeded there, our own retries of that start skip it ([`own_script`]).
+//! If it has succeeded there, the later tries of one `start` command skip it ([`own_script`]).
 //!
 //! After that, it matters whether a check has found a reason to refuse the start, which no later
 //! check has seen gone ([`Ending::set_reasons`]).
@@ -120,6 +120,8 @@ struct State {
     risks: BTreeSet<Code>,
     /// When the hook's own work began.
     begun: Duration,
+    /// Whether the guest's own script has succeeded in this pre-start.
+    has_script_run: bool,
     watchdog: Option<Watchdog>,
 }
 
@@ -148,6 +150,7 @@ impl Ending {
                 refusal: None,
                 risks: BTreeSet::new(),
                 begun: since_boot(),
+                has_script_run: false,
                 watchdog: None,
             })),
             unfinished: UnfinishedWork::new(root, *vmid, phase),
@@ -188,6 +191,7 @@ impl Ending {
         };
         let read = read_first();
         self.run_before_start(&script)?;
+        self.state().has_script_run = true;
         Ok(read)
     }
 
@@ -199,6 +203,11 @@ impl Ending {
             return exit;
         }
         self.finish(self.supervise(own_work))
+    }
+
+    /// Whether the guest has its own script, and that has agreed to the start.
+    pub fn has_script_run(&self) -> bool {
+        self.state().has_script_run
     }
 
     pub fn set_fallback(&self, fallback: Fallback) {
@@ -372,8 +381,8 @@ impl Ending {
     }
 
     fn with_own_script(&self, run: impl FnOnce(&Script) -> Result<()>) -> Exit {
-        let no_wait = PmxcfsWait::none(&self.root, self.vmid);
-        let script = match own_script::find_script(&self.own_script, &no_wait) {
+        let wait = PmxcfsWait::outside_start(&self.root, self.vmid);
+        let script = match own_script::find_script(&self.own_script, &wait) {
             Ok(Some(script)) => script,
             Ok(None) => return Exit::Ready,
             Err(error) => return self.fail_for_own_script(&error),

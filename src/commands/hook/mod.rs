@@ -56,8 +56,8 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
             )
         }
         HookPhase::PostStop => {
-            let no_wait = PmxcfsWait::none(root, options.vmid);
-            ending.run(|| check_guest(root, &call, &no_wait, &ending))
+            let wait = PmxcfsWait::outside_start(root, options.vmid);
+            ending.run(|| check_guest(root, &call, &wait, &ending))
         }
         HookPhase::PostStart | HookPhase::PreStop => ending.run(|| {
             other_phases::record_clients(root, options, &ending);

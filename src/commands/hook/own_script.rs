@@ -1,20 +1,18 @@
 //! Finds the guest's own hookscript, says whether it has to run in this pre-start
-//! ([`crate::flow::deferred_starts::own_script`]), and what to do if it is missing.
+//! ([`ScriptSuccess`]), and what to do if it is missing.
 
 use crate::base::quote::quoted;
 use crate::base::reading::error_text;
 use crate::change::hook::own_script::{OwnScript, Script};
 use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
 use crate::facts::pve::our_snippet::ours;
-use crate::flow::deferred_starts::own_script::{ScriptSuccess, episode_of_attempt};
 use crate::journal::own_script::{read_success, remove_success, write_success};
-use crate::node::files::NodeFiles;
-use crate::plan::tries::RUN_SCRIPT_AGAIN;
+use crate::plan::tries::{RUN_SCRIPT_AGAIN, ScriptSuccess};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
 use crate::read::pve::load::load;
 use crate::read::pve::node::node_name;
-use crate::read::pve::start_trigger::{start_command_began, starter};
+use crate::read::pve::start_trigger::start_command_began;
 use crate::read::pve::{snippet, storage};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -32,22 +30,19 @@ pub fn find_script(own_script: &OwnScript, wait: &PmxcfsWait<'_>) -> Result<Opti
     wait.for_own_script(|| own_script.locate(&volid))
 }
 
-/// Whether this is a retry of ours, and the script has succeeded in an earlier attempt. That does
-/// not count in the try in which `start` wants the script to run again.
+/// Whether this is a try of `start`, and the script has succeeded since that command began. That
+/// does not count in the try in which `start` wants the script to run again.
 pub fn has_succeeded(root: &Root, vmid: u32, script: &str) -> bool {
     if std::env::var(RUN_SCRIPT_AGAIN).is_ok_and(|value| value == vmid.to_string()) {
         return false;
     }
-    read_success(root, vmid).is_some_and(|success| {
-        let parent = std::os::unix::process::parent_id();
-        let by_service =
-            || episode_of_attempt(&NodeFiles::new(root), vmid, starter(root, vmid, parent));
-        // Process ancestry comes from the real /proc, whatever `--root` says.
-        success.covers(script, start_command_began(&Root::new("/"), parent).or_else(by_service))
-    })
+    let Some(success) = read_success(root, vmid) else { return false };
+    // Process ancestry comes from the real /proc, whatever `--root` says.
+    let began = start_command_began(&Root::new("/"), std::os::unix::process::parent_id());
+    began.is_some_and(|began| success.covers(script, began))
 }
 
-/// Without the record, a retry runs the script again.
+/// Without the record, the next try of `start` runs the script again.
 pub fn note_success(root: &Root, vmid: u32, script: &str) {
     let success = ScriptSuccess { script: script.to_owned(), at: since_boot() };
     if let Err(error) = write_success(root, vmid, &success) {

@@ -1,4 +1,4 @@
-//! How long the hook waits for /etc/pve before its first survey ([`crate::sys::pmxcfs`]).
+//! How long the hook waits for /etc/pve outside its surveys ([`crate::sys::pmxcfs`]).
 
 use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::read::settings::load_readable_settings;
@@ -23,9 +23,9 @@ impl<'a> PmxcfsWait<'a> {
         Self { root, vmid, is_ordinary_start, left: Cell::new(PMXCFS_WAIT) }
     }
 
-    /// For the other phases, which never wait.
-    pub fn none(root: &'a Root, vmid: u32) -> Self {
-        Self { root, vmid, is_ordinary_start: false, left: Cell::default() }
+    /// For the other phases, which wait only for the guest's own script.
+    pub fn outside_start(root: &'a Root, vmid: u32) -> Self {
+        Self::before_start(root, vmid, false)
     }
 
     /// Makes a reading that only the check needs. It is repeated after any failure, since an editor
@@ -39,8 +39,8 @@ impl<'a> PmxcfsWait<'a> {
         result
     }
 
-    /// Makes a reading that the guest's own script needs. That is worth the wait in any mode,
-    /// because the start fails if the script is not found.
+    /// Makes a reading that the guest's own script needs. That is worth the wait in any mode and
+    /// any phase, because Proxmox VE alone would have run the script.
     pub fn for_own_script<T>(&self, read: impl FnMut() -> Result<T>) -> Result<T> {
         self.spend(|left| retry_during_outage(left, read))
     }

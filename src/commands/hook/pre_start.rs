@@ -12,7 +12,7 @@ use crate::commands::hook::messages::{
 };
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::Deadlines;
-use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
+use crate::flow::deferred_starts::hook::{HookAnswer, StartAttempt, decide_start};
 use crate::flow::deferred_starts::ledger::DiskState;
 use crate::flow::repair::RepairRun;
 use crate::flow::world::{Clock, RunEvent};
@@ -53,7 +53,8 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     let mut run = RepairRun::new(&guest, policy, deadlines);
 
     let world = RealWorld::new(&session.root, say);
-    let answer = decide_start(&world, vmid, starter, &mut |patience| {
+    let attempt = StartAttempt { vmid, starter, has_script_run: ending.has_script_run() };
+    let answer = decide_start(&world, attempt, &mut |patience| {
         let report = run.repair(patience);
         let disks = match &report {
             Ok(report) => disk_state(report),

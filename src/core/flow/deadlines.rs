@@ -32,7 +32,8 @@
 //!
 //! At boot it waits neither for Ceph nor for another client, if the service for deferred starts can
 //! make the start later ([`crate::flow::deferred_starts::hook`]). Otherwise it waits as in any
-//! start.
+//! start. If the guest's own hookscript has run, Ceph first gets a second check, of up to
+//! `check_deadline`, and another client gets its usual time.
 //!
 //! # For how long in all
 //!

@@ -12,9 +12,10 @@ use crate::facts::pve::qemu::QemuFacts;
 use crate::facts::survey::Survey;
 use crate::rbd::findings::Advice;
 use crate::settings::policy::Policy;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RetryStage {
     /// Repair what is wrong, then start.
@@ -53,6 +54,26 @@ pub enum OwnScriptRun {
     Once,
     /// In any case. What it has set up may have ended with an earlier try, as virtiofsd does.
     Again,
+}
+
+/// The guest's own hookscript has succeeded in pre-start, and no post-start or post-stop has
+/// followed. Only the hook writes this, and a later failure of the script leaves it as it is.
+///
+/// Many scripts cannot run twice: they create a directory or mount something in pre-start, and undo
+/// that in post-stop. So the tries of one `start` command share a success. No other start does.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScriptSuccess {
+    /// The script's volume ID.
+    pub script: String,
+    /// The time since the boot of the last try that ran the script, or relied on this success.
+    pub at: Duration,
+}
+
+impl ScriptSuccess {
+    /// Whether it stands in for `script` in a try of the `start` command that began at that time.
+    pub fn covers(&self, script: &str, command_began: Duration) -> bool {
+        self.script == script && command_began <= self.at
+    }
 }
 
 /// The variable in which `start` asks the hook for [`OwnScriptRun::Again`]. Its value is the VMID.
@@ -177,6 +198,15 @@ mod tests {
         assert_eq!(retry_stage(1, 1, true), RetryStage::Repair);
         assert_eq!(retry_stage(2, 2, true), RetryStage::FeatureReset);
         assert_eq!(retry_stage(2, 2, false), RetryStage::RepairAgain);
+    }
+
+    #[test]
+    fn a_success_covers_only_the_same_script_in_a_command_that_began_before_it() {
+        let seconds = Duration::from_secs;
+        let success = ScriptSuccess { script: "own.sh".to_owned(), at: seconds(50) };
+        assert!(success.covers("own.sh", seconds(50)));
+        assert!(!success.covers("own.sh", seconds(51)));
+        assert!(!success.covers("other.sh", seconds(50)));
     }
 
     #[test]

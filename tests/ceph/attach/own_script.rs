@@ -84,13 +84,17 @@ impl Host {
 
     /// Runs `qm start`. The hook gets SIGKILL once it has printed this text.
     fn start_and_kill_hook(&self, vmid: u32, after: &str) -> Ran {
-        let mut qm = on_node(&self.node.path("/"), "qm", &["start", &vmid.to_string()]);
+        self.run_and_kill_hook("qm", &["start", &vmid.to_string()], after)
+    }
+
+    fn run_and_kill_hook(&self, program: &str, words: &[&str], after: &str) -> Ran {
+        let mut command = on_node(&self.node.path("/"), program, words);
         let wrapper = self.node.path("/killed");
         executable(&wrapper, "#!/bin/sh\nLD_PRELOAD=$LIBRARY exec \"$PROGRAM\" \"$@\"\n");
-        qm.env("RBD_PREFLIGHT", wrapper).env("PROGRAM", crate::common::node::program());
-        qm.env("LIBRARY", example("libfault_after_line.so")).env("RBD_PREFLIGHT_LOG", "info");
-        qm.env("FAULT", "sigkill").env("FAULT_AFTER", after);
-        Ran::of(qm)
+        command.env("RBD_PREFLIGHT", wrapper).env("PROGRAM", crate::common::node::program());
+        command.env("LIBRARY", example("libfault_after_line.so")).env("RBD_PREFLIGHT_LOG", "info");
+        command.env("FAULT", "sigkill").env("FAULT_AFTER", after);
+        Ran::of(command)
     }
 }
 
@@ -290,6 +294,32 @@ fn the_tries_of_start_are_one_start_to_the_script() {
     host.assert_writes(vmid);
 }
 
+#[test]
+fn the_snippet_does_not_run_a_skipped_script_if_the_hook_is_killed() {
+    let host = Host::new(DEFAULT);
+    let vmid = host.attached("mkdir set-up");
+    host.node.write(&format!("/fakes.fail/{vmid}"), "1\ngot timeout\n");
+    let words = ["start", &vmid.to_string(), "--yes", "--tries", "2"];
+    let ran = host.run_and_kill_hook("rbd-preflight", &words, "the hook has");
+    assert!(ran.code == 0 && host.take_calls() == 1, "{ran:?}");
+}
+
+#[test]
+fn start_runs_the_script_again_after_a_post_stop() {
+    let host = Host::new(DEFAULT);
+    let vmid = host.attached("true");
+    let qemu = format!("/fakes.qemu/{vmid}");
+    let fails_once = format!(
+        "cd $RBD_PREFLIGHT_ROOT
+        [ -e tried ] || {{ touch tried; {} hook {vmid} post-stop; exit 1; }}\n",
+        crate::common::node::program()
+    );
+    let script = host.read(&qemu).replacen("cd $RBD_PREFLIGHT_ROOT\n", &fails_once, 1);
+    executable(&host.node.path(&qemu), &script);
+    host.expect(0, &format!("rbd-preflight start {vmid} --yes --tries 2"));
+    assert_eq!(host.take_calls(), 2);
+}
+
 /// The script starts a helper that ends with the first QEMU, as virtiofsd does.
 #[test]
 fn start_runs_a_skipped_script_again_before_it_gives_up() {
@@ -328,7 +358,7 @@ fn a_script_that_cannot_run_twice_hides_no_error_and_is_not_run_again_for_a_disk
         assert!(answer.starts_with(error) && answer.contains(end), "{said}");
         assert_eq!(answer.contains("; and when its own hookscript ran again: "), calls == 2);
         assert_eq!(host.take_calls(), calls);
-        assert!(host.node.path(&record).exists(), "a deferred start relies on it");
+        assert!(host.node.path(&record).exists(), "a failure of the script leaves it");
         std::fs::remove_dir(host.node.path("/set-up")).unwrap();
     }
 }

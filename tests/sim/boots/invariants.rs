@@ -9,13 +9,16 @@
 //!    the node has no quorum or shuts down.
 //! 3. "The guest stays down" stays true, and is said of every guest that the service gives up.
 //!    "The guest is running" is only said of one that has run.
-//! 4. No guest overtakes a deferred one of the same pool.
+//! 4. No guest overtakes a deferred one of the same pool, unless its own script has run in the
+//!    boot's "Start all".
 //! 5. With a healthy Ceph nothing is deferred. There is one bulk start at a time. The service ends,
 //!    at the latest with `late_start`. So do the tries of a guest that keeps failing, and the wait
 //!    for a living client.
 //! 6. Every guest that Proxmox VE alone starts safely also starts with the tool, unless a person
 //!    objected.
-//! 7. A guest's own script is skipped only while its pre-start is in effect, and only in a retry.
+//! 7. Every start has the yes of the guest's own script from that same start.
+//! 8. Once that script has run, the start is only deferred after a wait for Ceph, or for a client
+//!    that may be dead.
 //!
 //! Besides those in invariant 1, there are these exceptions. [`crate::excuses`] counts them all.
 //!
@@ -23,6 +26,8 @@
 //! - A guest stays down if only its own script can open the way to its storage, and that script has
 //!   not done so. The service never sees such a storage come back, so it asks for no start.
 //!   This is no excuse if Proxmox VE alone starts the guest.
+//! - A guest stays down if its own script fails in each of the service's tries, because it says no
+//!   by then, or cannot run twice.
 //! - A start may fail in an outage that is too short for the service to notice. It may also fail
 //!   for a reason other than Ceph, which a start at a slightly different time would not have met.
 //! - After HA has run a guest once, a start that fails before the hook is left to HA.
@@ -31,6 +36,7 @@
 use super::HORIZON;
 use super::machine::{Guest, Machine, Task};
 use super::scenario::{FIRST, LONG_LATE_START, OtherConfig};
+use super::scripts::Script;
 use crate::chance::{NEVER, seconds};
 use crate::excuses::{self, Excuse};
 use crate::scheduler::Pid;
@@ -77,6 +83,8 @@ pub enum Cause {
     Refused,
     /// The guest's own script has failed at its second pre-start in a row.
     ScriptRanTwice,
+    /// The guest's own script does not want it to start.
+    ScriptRefused,
     /// No quorum, a lock, or a guest that already runs.
     Other,
 }
@@ -86,7 +94,7 @@ impl Cause {
         match self {
             Self::CephAway { .. } => "got timeout",
             Self::QemuExited => "QEMU exited with code 1",
-            Self::Refused | Self::ScriptRanTwice => "hookscript error",
+            Self::Refused | Self::ScriptRanTwice | Self::ScriptRefused => "hookscript error",
             Self::Other => "locked, running, or no quorum",
         }
     }
@@ -111,8 +119,6 @@ pub struct History {
     /// Somebody has started it by hand or backed it up, which takes it out of the order.
     pub is_disturbed: bool,
     episode: Duration,
-    /// Whether a person has opened the episode, and the guest's script has not succeeded in it.
-    owes_script: bool,
     wishes: Vec<(Wish, Duration)>,
     /// Whether a person has ever objected, in any episode.
     was_objected_to: bool,
@@ -122,6 +128,9 @@ pub struct History {
     has_missed_ceph: bool,
     has_missed_short_outage: bool,
     is_left_to_ha: bool,
+    /// Whether a start has failed because its own script cannot run twice, or has said no.
+    has_run_script_twice: bool,
+    was_refused_by_script: bool,
     has_run: bool,
     started: Duration,
     /// Until when later guests have to wait after its deferred start (`up=`).
@@ -194,6 +203,7 @@ impl Machine {
         if matches!(answer, HookAnswer::Deferred(_)) {
             if starter == Starter::Boot {
                 self.check_ceph_was_late();
+                self.check_wait_after_script(vmid, disks, now);
             }
             self.guest(vmid).history.deferred_at.get_or_insert(now);
         }
@@ -211,9 +221,7 @@ impl Machine {
 
     pub fn record_person_episode(&mut self, vmids: &[u32], at: Duration) {
         for vmid in vmids {
-            let Guest { history, script_success, .. } = self.guest(*vmid);
-            history.begin_episode(at);
-            history.owes_script = script_success.as_ref().is_none_or(|it| it.at < at);
+            self.guest(*vmid).history.begin_episode(at);
         }
         // The command is a service too, so it goes on with what a stopped one has left.
         for guest in &mut self.guests {
@@ -226,12 +234,9 @@ impl Machine {
         let two_checks = self.scenario.settings.check_deadline * 2;
         let history = &mut self.guest(vmid).history;
         history.other_failures += u32::from(cause == Cause::Other);
-        // A script that cannot run twice is no excuse, unless a person has asked for that.
-        let mut counts = match cause {
-            Cause::Refused => false,
-            Cause::ScriptRanTwice => history.owes_script,
-            _ => true,
-        };
+        history.has_run_script_twice |= cause == Cause::ScriptRanTwice;
+        history.was_refused_by_script |= cause == Cause::ScriptRefused;
+        let mut counts = cause != Cause::Refused;
         if let (Cause::CephAway { from, until }, true) = (cause, starter != Starter::Person) {
             let is_long = until >= from + SHORT_OUTAGE;
             // After HA has run it once, nobody looks after a start that fails before the hook.
@@ -367,18 +372,29 @@ impl Machine {
         }
     }
 
-    pub fn record_script_success(&mut self, vmid: u32) {
-        let guest = self.guest(vmid);
-        (guest.is_set_up, guest.history.owes_script) = (true, false);
+    /// The hook defers a start at boot. Proxmox VE alone would have waited 30 s for Ceph, which is
+    /// what two checks take with the built-in settings.
+    fn check_wait_after_script(&mut self, vmid: u32, disks: &DiskState, now: Duration) {
+        let Some(agreed) = self.guest(vmid).script_agreed else { return };
+        let GuestSettings { connect_timeout, check_deadline, watcher_grace, .. } =
+            self.scenario.settings;
+        let least = match disks {
+            DiskState::Ready => NEVER,
+            DiskState::Away(_) => (connect_timeout + check_deadline) * 3 / 4,
+            DiskState::InUse(_) => watcher_grace,
+        };
+        if now < agreed + least {
+            self.violation("8: a guest whose script has run is deferred without a wait");
+        }
     }
 
-    pub fn check_skipped_script(&mut self, vmid: u32, starter: Starter) {
-        let Guest { is_set_up, history, .. } = self.guest(vmid);
-        let is_retry = starter == Starter::Deferred || starter == Starter::Program;
-        if !*is_set_up {
-            self.violation("7: a script is skipped whose pre-start is not in effect");
-        } else if !is_retry || history.owes_script {
-            self.violation("7: a script is skipped in a start that is no retry of ours");
+    /// Proxmox VE launches the guest, in a start that has had the guest's lock since `locked`.
+    pub fn check_script_has_agreed(&mut self, vmid: u32, locked: Duration) {
+        let Guest { plan, script_agreed, .. } = self.guest(vmid);
+        if matches!(plan.script, Some(Script::RefusesFrom(time)) if time <= locked) {
+            self.violation("7: a guest is launched although its script would say no");
+        } else if plan.script.is_some() && script_agreed.is_none_or(|at| at < locked) {
+            self.violation("7: a guest is launched without its script's yes from this start");
         }
     }
 
@@ -435,9 +451,9 @@ impl Machine {
         }
         // Proxmox VE counts a delay from the beginning of the task, give or take a few seconds.
         let started = now.max(begun + seconds(10));
-        if matches!(starter, Starter::Boot | Starter::Deferred)
-            && self.overtakes(vmid, &history, started)
-        {
+        let keeps_order =
+            starter == Starter::Deferred || starter == Starter::Boot && plan.script.is_none();
+        if keeps_order && self.overtakes(vmid, &history, started) {
             self.violation(format!("4: a start by {starter:?} overtook a deferred guest"));
         }
         let was_stopped = |at| history.wishes.iter().any(|it| it.0 == Wish::Stop && it.1 < at);
@@ -529,6 +545,9 @@ impl Machine {
                 Err("1: promised, and never started")
             } else if history.has_missed_ceph && has_route {
                 Err("1: failed for want of Ceph, and never started")
+            } else if starts_alone && history.was_refused_by_script {
+                // The script's answer has changed between the two starts.
+                Ok(excuses::SCRIPT_SAYS_NO)
             } else if starts_alone && has_fault {
                 // A start that comes a second later may meet a lock or the loss of quorum.
                 Ok(excuses::OTHER_FAULT)
@@ -552,6 +571,10 @@ impl Machine {
                 Ok(excuses::DISK_STAYS_IN_USE)
             } else if is_held_back {
                 Ok(excuses::HELD_BACK)
+            } else if history.tries >= tries && history.was_refused_by_script {
+                Ok(excuses::SCRIPT_SAYS_NO)
+            } else if history.tries >= tries && history.has_run_script_twice {
+                Ok(excuses::SCRIPT_CANNOT_RUN_TWICE)
             } else if history.tries >= tries {
                 Ok(excuses::TRIES_USED_UP)
             } else {

@@ -9,7 +9,6 @@ use crate::scheduler::Pid;
 use fastrand::Rng;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
-use rbd_preflight::flow::deferred_starts::own_script::ScriptSuccess;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -68,10 +67,10 @@ pub struct Guest {
     pub watched_until: Option<Duration>,
     /// Whether its own script's pre-start has succeeded, with no post-stop since.
     pub is_set_up: bool,
+    /// When its own script's pre-start last succeeded.
+    pub script_agreed: Option<Duration>,
     /// Whether this node can reach its storage.
     pub has_route: bool,
-    /// The hook's record in /run.
-    pub script_success: Option<ScriptSuccess>,
     pub history: History,
 }
 
@@ -104,8 +103,8 @@ impl Machine {
                 .then_some(Duration::ZERO),
             watched_until: (!plan.dead_client).then_some(Duration::ZERO),
             is_set_up: false,
+            script_agreed: None,
             has_route: plan.script != Some(Script::OpensStorage),
-            script_success: None,
             history: History::default(),
         };
         Self {

@@ -9,7 +9,7 @@ use crate::chance::seconds;
 use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deadlines::Patience;
-use rbd_preflight::flow::deferred_starts::hook::{HookAnswer, decide_start};
+use rbd_preflight::flow::deferred_starts::hook::{HookAnswer, StartAttempt, decide_start};
 use rbd_preflight::flow::deferred_starts::ledger::DiskState;
 use rbd_preflight::settings::GuestSettings;
 use std::time::Duration;
@@ -124,16 +124,17 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
     if !is_free {
         return Err(Cause::Other);
     }
+    let locked = p.time();
     if let Some(timeout) = plan.maps_first {
         open_disks(p, vmid, timeout)?;
     }
-    let is_hooked = plan.has_hook && p.machine().has_tool;
-    scripts::pre_start(p, vmid, starter, is_hooked)?;
-    if is_hooked {
+    scripts::pre_start(p, vmid)?;
+    if plan.has_hook && p.machine().has_tool {
         run_hook(p, vmid, starter)?;
     }
     let hookscript = p.machine().hookscript.filter(|_| plan.has_hook);
     hookscript.map_or(Ok(()), |hookscript| hookscript(p, vmid, starter))?;
+    p.machine().check_script_has_agreed(vmid, locked);
     p.pause_between(300, 2000);
     // A container leaves no process behind.
     if plan.maps_first.is_none() && p.machine().next_up(vmid, p.time()) > p.time() {
@@ -163,7 +164,6 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
         return Err(Cause::QemuExited);
     }
     trace!(p, "the guest runs");
-    p.machine().guest(vmid).post_start();
     p.machine().record_start(vmid, starter, p.time());
     Ok(())
 }
@@ -196,7 +196,8 @@ pub fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
     let GuestSettings { deadline, connect_timeout, check_deadline, .. } =
         p.machine().scenario.settings;
     let (deadline, mut disks) = (p.time() + deadline, DiskState::Ready);
-    let answer = decide_start(p, vmid, starter, &mut |patience| {
+    let has_script_run = p.machine().guest(vmid).plan.script.is_some();
+    let answer = decide_start(p, StartAttempt { vmid, starter, has_script_run }, &mut |patience| {
         disks = match patience {
             Patience::Brief => check_once(p, vmid, connect_timeout),
             Patience::OneCheck => check_once(p, vmid, check_deadline),

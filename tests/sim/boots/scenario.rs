@@ -206,7 +206,9 @@ impl Scenario {
             for plan in scenario.guests.iter_mut().filter(|plan| plan.has_hook) {
                 // A script comes too late for a disk that Proxmox VE maps first.
                 let opens = plan.maps_first.is_none().then_some(Script::OpensStorage);
-                let scripts = [None, Some(Script::CannotRunTwice), Some(Script::NeedsCeph), opens];
+                let refuses = Script::RefusesFrom(start_all_at + between(rng, 0, 300));
+                let others = [Script::CannotRunTwice, Script::NeedsCeph, refuses].map(Some);
+                let scripts = [&[None, opens][..], &others].concat();
                 plan.script = pick(rng, &scripts);
             }
         }

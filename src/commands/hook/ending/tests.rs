@@ -16,7 +16,7 @@ fn pre_start(root: &Root) -> Ending {
 
 fn exit_after(ending: &Ending, own_work: impl FnOnce() -> Result<Exit>) -> Exit {
     ending.run_pre_start(
-        &PmxcfsWait::none(&ending.root, ending.vmid),
+        &PmxcfsWait::outside_start(&ending.root, ending.vmid),
         || None::<()>,
         |_| own_work(),
     )

@@ -22,6 +22,16 @@ const POLL: Duration = Duration::from_millis(200);
 /// guest that the service has given up.
 const BOOT_EPISODE: Duration = Duration::ZERO;
 
+/// The start that has called the hook.
+#[derive(Debug, Clone, Copy)]
+pub struct StartAttempt {
+    pub vmid: u32,
+    pub starter: Starter,
+    /// Whether the guest's own hookscript has run in this attempt. A later attempt runs it again,
+    /// and many scripts then fail.
+    pub has_script_run: bool,
+}
+
 /// The hook's answer. The first may let the start go on, and all others refuse it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HookAnswer<R> {
@@ -61,13 +71,13 @@ enum Confirmation<R> {
 /// its report.
 pub fn decide_start<R>(
     world: &impl World,
-    vmid: u32,
-    starter: Starter,
+    attempt: StartAttempt,
     check: &mut impl FnMut(Patience) -> (DiskState, R),
 ) -> HookAnswer<R> {
-    match starter {
+    let vmid = attempt.vmid;
+    match attempt.starter {
         Starter::Person => ordinary_start(check),
-        Starter::Boot => start_at_boot(world, vmid, check),
+        Starter::Boot => start_at_boot(world, attempt, check),
         Starter::Deferred => start_by_service(world, vmid, check),
         Starter::Program => start_by_program(world, vmid, check),
     }
@@ -83,34 +93,79 @@ fn ordinary_start<R>(check: &mut impl FnMut(Patience) -> (DiskState, R)) -> Hook
 
 /// Defers a start at boot if the disks are not ready, since waiting for Ceph would hold up all
 /// later guests.
+///
+/// A guest whose own script has run may get no second chance. So it does not give way to an earlier
+/// guest, and is only deferred after [`wait_before_deferring`].
 fn start_at_boot<R>(
     world: &impl World,
-    vmid: u32,
+    attempt: StartAttempt,
     check: &mut impl FnMut(Patience) -> (DiskState, R),
 ) -> HookAnswer<R> {
-    if let StartOrder::Behind { first, reason } = read_start_order(world, vmid) {
-        return defer_behind(world, vmid, first, &reason, check);
+    let StartAttempt { vmid, has_script_run, .. } = attempt;
+    if !has_script_run {
+        if let StartOrder::Behind { first, reason } = read_start_order(world, vmid) {
+            return defer_behind(world, vmid, first, &reason, check);
+        }
     }
-    let reason = match check(Patience::Brief) {
-        (DiskState::Ready, report) => return HookAnswer::ByDisks(report),
-        (DiskState::Away(reason) | DiskState::InUse(reason), _) => reason,
+    let (disks, report) = check(Patience::Brief);
+    let Some(mut reason) = disks.reason().map(str::to_owned) else {
+        return HookAnswer::ByDisks(report);
     };
-    if !wait_for_service(world) {
-        return ordinary_start(check);
+    if let Some(answer) = answer_unless_deferrable(world, vmid, &reason, check) {
+        return answer;
     }
-    let Ok(node) = read_node(world) else {
-        return ordinary_start(check);
-    };
-    if node.ledger.is_past_boot {
-        return ordinary_start(check);
-    }
-    if let Some(objection) = node.objection(vmid) {
-        return answer_objection(world, vmid, objection, &reason, check);
+    if has_script_run {
+        let (disks, report) = wait_before_deferring(&disks, check);
+        match disks.reason() {
+            Some(latest) => latest.clone_into(&mut reason),
+            None => return HookAnswer::ByDisks(report),
+        }
+        // The service may have ended during the wait, or an administrator may have stepped in.
+        if let Some(answer) = answer_unless_deferrable(world, vmid, &reason, check) {
+            return answer;
+        }
     }
     match write_note(world, vmid, BOOT_EPISODE, &reason) {
         NoteOutcome::Written => HookAnswer::Deferred(reason),
         NoteOutcome::Failed => ordinary_start(check),
     }
+}
+
+/// Waits for disks that a brief check has not found ready, for as long as Proxmox VE alone would
+/// still start the guest. It gives Ceph 30 s, and is not stopped by the watch of a client that has
+/// died in the power cut.
+fn wait_before_deferring<R>(
+    disks: &DiskState,
+    check: &mut impl FnMut(Patience) -> (DiskState, R),
+) -> (DiskState, R) {
+    if disks.is_away() {
+        let (disks, report) = check(Patience::OneCheck);
+        if !matches!(disks, DiskState::InUse(_)) {
+            return (disks, report);
+        }
+    }
+    check(Patience::Deadline)
+}
+
+/// Returns the answer to a start at boot whose disks are not ready, or `None` if the service is
+/// sure to make that start later.
+fn answer_unless_deferrable<R>(
+    world: &impl World,
+    vmid: u32,
+    reason: &str,
+    check: &mut impl FnMut(Patience) -> (DiskState, R),
+) -> Option<HookAnswer<R>> {
+    if !wait_for_service(world) {
+        return Some(ordinary_start(check));
+    }
+    let Ok(node) = read_node(world) else {
+        return Some(ordinary_start(check));
+    };
+    if node.ledger.is_past_boot {
+        return Some(ordinary_start(check));
+    }
+    let objection = node.objection(vmid)?;
+    Some(answer_objection(world, vmid, objection, reason, check))
 }
 
 /// Defers a start at boot without a check of its disks, so that it stays behind the guest `first`.

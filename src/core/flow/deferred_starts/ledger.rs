@@ -107,6 +107,14 @@ impl DiskState {
     pub fn is_away(&self) -> bool {
         matches!(self, Self::Away(_))
     }
+
+    /// Returns why the disks are not ready, or `None` if they are.
+    pub fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Ready => None,
+            Self::Away(reason) | Self::InUse(reason) => Some(reason),
+        }
+    }
 }
 
 /// The reason why the service does not start a guest, or has stopped trying.

@@ -12,11 +12,10 @@
 //! 4. **The hook does not wait for Ceph in a deferred start.** If it refuses, the service asks
 //!    again.
 //!
-//! To the guest's own hookscript, all attempts are one start ([`own_script`]).
+//! Each attempt runs the guest's own hookscript, whose answer may have changed since the last one.
 
 pub mod hook;
 pub mod ledger;
 pub mod node_reading;
-pub mod own_script;
 pub mod round;
 pub mod service;

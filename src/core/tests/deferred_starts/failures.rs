@@ -8,7 +8,6 @@ use crate::facts::boot::HaState;
 use crate::flow::deadlines::Patience::{self, Brief, Deadline, OneCheck};
 use crate::flow::deferred_starts::hook::HookAnswer;
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
-use crate::flow::deferred_starts::own_script::episode_of_attempt;
 use crate::flow::deferred_starts::service::ServiceEnd;
 use crate::flow::world::Clock;
 use crate::tests::values::with;
@@ -186,16 +185,6 @@ fn a_start_by_ha_goes_by_its_disks_even_if_the_service_cannot_be_called() {
     ] {
         assert_eq!(hook(by_ha(), Starter::Program, fault), expected, "{fault:?}");
         assert_eq!(hook(FakeNode::new(), Starter::Program, fault), usual, "{fault:?}");
-    }
-}
-
-#[test]
-fn the_guests_own_script_runs_again_if_the_ledger_cannot_be_read() {
-    let node = FakeNode::new();
-    assert_eq!(episode_of_attempt(&node, VMID, Starter::Deferred), Some(Duration::ZERO));
-    node.fault.set(Some((ReadLedger, Duration::MAX)));
-    for starter in [Starter::Person, Starter::Boot, Starter::Deferred, Starter::Program] {
-        assert_eq!(episode_of_attempt(&node, VMID, starter), None, "{starter}");
     }
 }
 

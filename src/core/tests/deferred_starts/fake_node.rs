@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::flow::deadlines::Patience;
-use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
+use crate::flow::deferred_starts::hook::{HookAnswer, StartAttempt, decide_start};
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
 use crate::flow::deferred_starts::service::{Service, ServiceEnd};
 use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
 use anyhow::{Result, ensure};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A call to the node that can fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +26,9 @@ pub struct FakeNode {
     pub now: Cell<Duration>,
     pub units: Units,
     pub disks: DiskState,
+    /// The answers to the next checks, before `disks` applies.
+    pub first_answers: RefCell<VecDeque<DiskState>>,
+    pub has_script_run: bool,
     pub during_check: fn(&FakeNode),
     pub before_qemu_answers: fn(&FakeNode),
     /// Whether Ceph is away for another reason in each check.
@@ -52,6 +55,8 @@ impl FakeNode {
             now: secs(100).into(),
             units: IDLE,
             disks: DiskState::Ready,
+            first_answers: RefCell::default(),
+            has_script_run: false,
             during_check: |_| (),
             before_qemu_answers: |_| (),
             has_changing_reason: false,
@@ -79,7 +84,7 @@ impl FakeNode {
         if self.has_changing_reason {
             return DiskState::Away(format!("{:?}", self.now()));
         }
-        self.disks.clone()
+        self.first_answers.borrow_mut().pop_front().unwrap_or_else(|| self.disks.clone())
     }
 
     fn call(&self, call: Fault) -> Result<()> {
@@ -95,7 +100,8 @@ impl FakeNode {
     }
 
     pub fn hook(&self, starter: Starter) -> HookAnswer<()> {
-        decide_start(self, VMID, starter, &mut |patience| {
+        let attempt = StartAttempt { vmid: VMID, starter, has_script_run: self.has_script_run };
+        decide_start(self, attempt, &mut |patience| {
             self.checks.borrow_mut().push(patience);
             (self.check(), ())
         })

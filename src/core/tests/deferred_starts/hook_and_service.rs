@@ -3,9 +3,11 @@
 use super::fake_node::FakeNode;
 use super::*;
 use crate::facts::boot::{ConfigLock, HaState};
+use crate::flow::deadlines::Patience;
 use crate::flow::deferred_starts::hook::HookAnswer;
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
 use crate::flow::world::{Clock, NodeReader};
+use std::collections::VecDeque;
 
 /// A service that is killed right after a request must not make it again.
 #[test]
@@ -175,31 +177,54 @@ fn a_failed_start_is_blamed_on_ceph_only_if_ceph_was_away_or_slow() {
     );
 }
 
+/// Returns a node on which the guest's own script has run, and the first checks have these answers.
+fn after_script(answers: &[DiskState]) -> FakeNode {
+    let first_answers = VecDeque::from(answers.to_vec()).into();
+    FakeNode { has_script_run: true, first_answers, ..FakeNode::new() }
+}
+
 #[test]
-fn only_an_attempt_of_the_service_skips_a_script_that_has_succeeded_in_the_episode() {
-    use crate::flow::deferred_starts::own_script::{ScriptSuccess, episode_of_attempt};
-    let success = ScriptSuccess { script: "own.sh".to_owned(), at: secs(50) };
-    let skips = |node: &FakeNode, starter| {
-        success.covers("own.sh", episode_of_attempt(node, VMID, starter))
-    };
-    let mut node = FakeNode::new();
-    node.state().add_start(70, TaskStatus::Running);
-    assert!(skips(&node, Starter::Deferred) && !success.covers("other.sh", Some(Duration::ZERO)));
-    for starter in [Starter::Person, Starter::Boot, Starter::Program] {
-        assert!(!skips(&node, starter), "{starter}");
+fn a_guest_whose_script_has_run_is_not_deferred_behind_another() {
+    let mut node = after_script(&[]);
+    node.state().add_waiting(OTHER);
+    node.state().notes.insert(OTHER, HookNote::default());
+    assert_eq!(node.hook(Starter::Boot), HookAnswer::ByDisks(()));
+    assert_eq!(node.checks.take(), [Patience::Brief]);
+}
+
+#[test]
+fn a_guest_whose_script_has_run_is_deferred_only_after_a_wait() {
+    use Patience::{Brief, Deadline, OneCheck};
+    let away = || DiskState::Away("no Ceph".to_owned());
+    let in_use = || DiskState::InUse("a watcher".to_owned());
+    for (answers, checks, deferred_for) in [
+        (vec![away()], vec![Brief, OneCheck], None),
+        (vec![away(), away()], vec![Brief, OneCheck], Some("no Ceph")),
+        (vec![in_use()], vec![Brief, Deadline], None),
+        (vec![away(), in_use()], vec![Brief, OneCheck, Deadline], None),
+        (vec![away(), in_use(), in_use()], vec![Brief, OneCheck, Deadline], Some("a watcher")),
+    ] {
+        let node = after_script(&answers);
+        let deferred = |reason: &str| HookAnswer::Deferred(reason.to_owned());
+        let expected = deferred_for.map_or(HookAnswer::ByDisks(()), deferred);
+        assert_eq!((node.hook(Starter::Boot), node.checks.take()), (expected, checks));
     }
-    let EntryState::Waiting(waiting) = &mut node.state().entry().state else { unreachable!() };
-    waiting.asked = Some(secs(60));
-    assert!(skips(&node, Starter::Program), "it is handed back to HA");
-    node.state().add_start(59, TaskStatus::Done);
-    node.state().add_task(TaskKind::Start(OTHER), 65, TaskStatus::Done);
-    assert!(skips(&node, Starter::Program), "neither an earlier start counts, nor another guest's");
-    node.state().add_start(65, TaskStatus::Done);
-    assert!(!skips(&node, Starter::Program), "it has run since");
-    node.state().tasks.clear();
-    assert!(!skips(&node, Starter::Program), "a backup");
-    node.state().ledger.open_episodes(&[VMID], secs(51));
-    assert!(!skips(&node, Starter::Deferred), "a person has asked for it since");
+}
+
+#[test]
+fn a_stop_before_or_during_that_wait_calls_the_start_off() {
+    let called_off = HookAnswer::CalledOff(CloseReason::GuestStopped);
+    let mut node = after_script(&[DiskState::Away(String::new())]);
+    node.state().add_stop();
+    assert_eq!(node.hook(Starter::Boot), called_off);
+
+    let mut node = FakeNode { has_script_run: true, ..FakeNode::without_ceph() };
+    node.during_check = |node| {
+        if node.checks.borrow().len() == 2 {
+            node.state.borrow_mut().add_stop();
+        }
+    };
+    assert_eq!(node.hook(Starter::Boot), called_off);
 }
 
 /// The hung QEMU exits after the service has read the guests, and a backup starts another one.
