@@ -65,14 +65,19 @@ impl World for RealWorld {
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         // A failed check must not keep a guest down. The start itself will show what is wrong.
         let mut disks: BTreeMap<_, _> = vmids.iter().map(|it| (*it, DiskState::Ready)).collect();
-        if !vmids.is_empty() {
-            match until_ok(PMXCFS_WAIT, || check_guests(&self.files.root, vmids)) {
-                Ok(reports) => {
-                    disks.extend(reports.iter().map(|it| (it.survey.guest.vmid, disk_state(it))))
-                }
-                Err(error) if error.is::<Outage>() => return Err(error),
-                Err(error) => self.report(FlowEvent::Error(&error)),
+        if vmids.is_empty() {
+            return Ok(disks);
+        }
+        // An editor may take a file away for a moment. An outage is left to the next round.
+        let checked = until_ok(PMXCFS_WAIT, || match check_guests(&self.files.root, vmids) {
+            Err(error) if !error.is::<Outage>() => Err(error),
+            reports_or_outage => Ok(reports_or_outage),
+        });
+        match checked {
+            Ok(reports) => {
+                disks.extend(reports?.iter().map(|it| (it.survey.guest.vmid, disk_state(it))));
             }
+            Err(error) => self.report(FlowEvent::Error(&error)),
         }
         Ok(disks)
     }
@@ -182,5 +187,21 @@ pub fn disk_state(report: &GuestReport) -> DiskState {
         DiskState::InUse(reason())
     } else {
         DiskState::Ready
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::tree;
+    use std::time::Instant;
+
+    /// The service would take the wait for a late Ceph, and repeat starts that have failed anyway.
+    #[test]
+    fn a_check_of_the_disks_does_not_wait_for_etc_pve() {
+        let (_directory, root) = tree(&[("/var/lib/pve-cluster/config.db", "")]);
+        let begun = Instant::now();
+        let error = RealWorld::new(&root, |_| ()).check_disks(&[516]).unwrap_err();
+        assert!(error.is::<Outage>() && begun.elapsed() < PMXCFS_WAIT, "{error}");
     }
 }

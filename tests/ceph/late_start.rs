@@ -3,6 +3,7 @@
 //! show that reading and changing a real node works as `flow` assumes. `tests/sim` covers the
 //! timing.
 
+mod etc_pve;
 mod own_script;
 
 use crate::common::link::{self, Link};

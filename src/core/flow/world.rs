@@ -43,7 +43,7 @@ pub trait World: Clock {
     fn node(&self) -> &impl NodeReader;
     fn units(&self) -> Result<Units>;
     /// Asks Ceph, and gives it `check_deadline` to answer. This is the slow call. It fails only if
-    /// /etc/pve is away.
+    /// /etc/pve is away, and does not wait for its return: a slow call means a slow Ceph.
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>>;
 
     fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()>;

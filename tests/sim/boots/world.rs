@@ -124,7 +124,12 @@ impl World for Process<'_> {
 
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         let limit = self.machine().scenario.settings.check_deadline;
+        let begun = self.time();
         let disks = self.ask_ceph(vmids, limit);
+        let outage = self.machine().scenario.no_etc_pve.clone();
+        if !vmids.is_empty() && outage.start < self.time() && begun < outage.end {
+            bail!("/etc/pve was away during the check");
+        }
         self.machine().check_wait_for_clients(&disks, self.time());
         Ok(disks)
     }

@@ -90,9 +90,14 @@ impl Service {
     fn play_round(&mut self, world: &impl World, deadline: Duration) -> Result<AfterRound> {
         let before = NodeReading::read(world.node())?;
         let checked = world.now();
-        let disks = world.check_disks(&self.guests_to_check(&before))?;
+        let disks = world.check_disks(&self.guests_to_check(&before));
+        // A check that an outage of /etc/pve has spoiled has still waited for Ceph.
+        if world.now() >= checked + SLOW_CHECK {
+            self.was_ceph_late = true;
+        }
+        let disks = disks?;
         self.has_checked = true;
-        if world.now() >= checked + SLOW_CHECK || disks.values().any(DiskState::is_away) {
+        if disks.values().any(DiskState::is_away) {
             self.was_ceph_late = true;
         }
 

@@ -17,6 +17,8 @@ pub enum Fault {
     ReadLedger,
     WriteNote,
     WriteLedger,
+    /// /etc/pve was away during a check of the disks.
+    CheckDisks,
     /// A request to Proxmox VE or systemd.
     Request,
 }
@@ -175,7 +177,9 @@ impl World for FakeNode {
     }
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         self.checked_guests.borrow_mut().push(vmids.to_vec());
-        Ok(vmids.iter().map(|vmid| (*vmid, self.check())).collect())
+        let disks = vmids.iter().map(|vmid| (*vmid, self.check())).collect();
+        self.call(Fault::CheckDisks)?;
+        Ok(disks)
     }
     fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {
         self.call(Fault::WriteNote)?;

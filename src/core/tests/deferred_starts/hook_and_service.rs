@@ -1,6 +1,6 @@
 //! What the hook and the service write and ask for, and in which order.
 
-use super::fake_node::FakeNode;
+use super::fake_node::{FakeNode, Fault};
 use super::*;
 use crate::facts::boot::{ConfigLock, HaState};
 use crate::flow::deadlines::Patience;
@@ -173,8 +173,15 @@ fn a_failed_start_is_blamed_on_ceph_only_if_ceph_was_away_or_slow() {
             ("Ceph is away", |it| it.disks = DiskState::Away(String::new())),
             ("Ceph is slow", |it| it.during_check = |it| it.sleep(secs(4))),
             ("an earlier service was killed", |it| it.state().ledger.is_open = true),
+            ("Ceph is slow only in a check that fails", |it| {
+                it.fault.set(Some((Fault::CheckDisks, secs(105))));
+                it.during_check = |it| it.now.set(it.now().max(secs(104)));
+            }),
         ],
     );
+    let node = unnoted();
+    node.fault.set(Some((Fault::CheckDisks, secs(130))));
+    assert!(is_left_alone(&node), "only /etc/pve was away");
 }
 
 /// Returns a node on which the guest's own script has run, and the first checks have these answers.
