@@ -608,25 +608,6 @@ fn a_service_whose_program_is_gone_still_has_the_guests_started() {
     boot.recover(&[vmid]);
 }
 
-/// The state files are in a format of 0.2.0. One guest has a deferral record without
-/// details. A container that failed before its hook was called has no record at all.
-#[test]
-fn an_upgrade_loses_no_guest_that_waits() {
-    let mut boot = Boot::new();
-    let (noted, container) = (boot.guest("order=1,up=0"), boot.guest("order=2,up=0"));
-    boot.task("startall", "", "TASK OK\n");
-    for vmid in [noted, container] {
-        boot.task("qmstart", &vmid.to_string(), "TASK ERROR: start failed\n");
-    }
-    boot.node.write(&format!("/run/rbd-preflight/put-off,{noted}"), "{\"at\":1}");
-    let state = format!(
-        "{{\"at\":1,\"wanted\":2,\"running\":0,\"waiting\":{{\"{container}\":\"no Ceph\"}}}}"
-    );
-    boot.node.write("/run/rbd-preflight/late-start.json", &state);
-    boot.begin_service();
-    boot.recover(&[noted, container]);
-}
-
 #[test]
 fn a_stopped_service_stays_stopped() {
     let mut boot = Boot::new();

@@ -4,6 +4,7 @@ use crate::common::kernel::{KRBD, KernelNode, LIBRBD, on_the_kernel};
 use crate::common::node::DEFAULT;
 use crate::common::watch_unit::drop_in;
 use crate::common::{succeed, tool, wait_until};
+use rbd_preflight::flow::deferred_starts::ledger::HookNote;
 use std::time::Duration;
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
@@ -54,11 +55,12 @@ fn start_what_waited_for_ceph(node: &KernelNode<'_>) {
     node.put("/etc/systemd/system/gate.service", &gate);
     let start_all = format!("[Unit]\nWants=gate.service\nAfter=gate.service\n{oneshot} true\n");
     node.put("/etc/systemd/system/pve-guests.service", &start_all);
+    let note = serde_json::json!({ "note": HookNote::default() });
     node.must(&format!(
         "systemctl daemon-reload
          chmod +x /usr/sbin/qm /usr/sbin/pvesh
          mkdir -p /run/rbd-preflight /var/log/pve/tasks/0
-         echo '{{\"at\":1}}' >/run/rbd-preflight/put-off,{vmid}
+         echo '{note}' >/run/rbd-preflight/put-off,{vmid}
          systemctl start --no-block pve-guests.service
          systemctl start {unit}"
     ));

@@ -111,15 +111,8 @@ fn program(title: &str) -> Option<Starter> {
         };
     }
     let mut words = title.split(' ').map(|word| word.rsplit('/').next().unwrap_or(word));
-    let has = |wanted: &str| title.split(' ').any(|word| word == wanted);
-    // An earlier release's service starts guests itself until an upgrade restarts it.
-    let is_cleanup = has("cleanup");
-    let is_old_service = has("--at-boot");
-    let is_program = words.any(|word| {
-        word == "pve-ha-lrm"
-            || word == "qm" && is_cleanup
-            || word == "rbd-preflight" && is_old_service
-    });
+    let is_cleanup = title.split(' ').any(|word| word == "cleanup");
+    let is_program = words.any(|word| word == "pve-ha-lrm" || word == "qm" && is_cleanup);
     is_program.then_some(Starter::Program)
 }
 

@@ -8,7 +8,6 @@ use super::scenario::Event;
 use super::systemd::{await_quorum, kill_service, run_service, start_service};
 use crate::chance::seconds;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
-use rbd_preflight::flow::deferred_starts::ledger::{CloseReason, EntryState, Ledger, LedgerEntry};
 use rbd_preflight::flow::deferred_starts::node_reading::NodeReading;
 
 pub fn act(p: &Process, event: Event) {
@@ -75,13 +74,9 @@ pub fn act(p: &Process, event: Event) {
         // The service runs until Proxmox VE has stopped its guests, which may take any time.
         Event::ShutDown => p.machine().record_shutdown(now),
         // These only restart the unit.
-        Event::Upgrade | Event::UpgradeFromNotes | Event::KillService
-            if p.machine().is_service_by_hand => {}
-        Event::Upgrade | Event::UpgradeFromNotes | Event::KillService => {
+        Event::Upgrade | Event::KillService if p.machine().is_service_by_hand => {}
+        Event::Upgrade | Event::KillService => {
             if kill_service(p) {
-                if matches!(event, Event::UpgradeFromNotes) {
-                    keep_only_notes(&mut p.machine());
-                }
                 let restart_sec = if matches!(event, Event::KillService) { 3 } else { 0 };
                 start_service(p, seconds(restart_sec));
             }
@@ -185,35 +180,4 @@ fn start_all_onboot(p: &Process) {
         machine.record_person_episode(&chosen, episode);
     }
     run_service(p, &chosen, episode);
-}
-
-/// Leaves what `journal::deferred_starts` makes of the files of a service without a ledger, which
-/// deleted the note of each guest that it was done with.
-fn keep_only_notes(machine: &mut Machine) {
-    let old = &machine.ledger;
-    let is_given_up = |entry: &LedgerEntry| match &entry.state {
-        EntryState::Closed { close_reason, .. } => *close_reason != CloseReason::HasRun,
-        EntryState::Waiting(_) => false,
-    };
-    let was_handed_back = machine.guests.iter().any(|guest| guest.history.handed_back.is_some());
-    let was_stopped = machine.tasks.iter().any(|task| task.status == TaskStatus::Stopped);
-    // That release forgot all this, and took no notice if the boot's "Start all" was stopped.
-    let is_lost = old.entries.values().any(is_given_up) || was_handed_back || was_stopped;
-    if is_lost || old.is_past_boot || machine.is_booting {
-        return;
-    }
-    let is_waiting =
-        |(_, entry): &(&u32, &LedgerEntry)| matches!(entry.state, EntryState::Waiting(_));
-    let fresh = |(vmid, entry): (&u32, &LedgerEntry)| {
-        (*vmid, LedgerEntry::waiting(entry.episode, String::new()))
-    };
-    let entries = old.entries.iter().filter(is_waiting).map(fresh).collect();
-    machine.ledger = Ledger {
-        entries,
-        is_open: true,
-        asked: old.asked,
-        is_start_all_over: true,
-        ..Ledger::default()
-    };
-    machine.guests.iter_mut().for_each(|guest| guest.history.deferred_qemu_exits = 0);
 }

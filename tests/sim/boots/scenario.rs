@@ -82,8 +82,6 @@ pub enum Event {
     StartAllOnboot,
     StopService,
     Upgrade,
-    /// From the release whose service kept no ledger.
-    UpgradeFromNotes,
     KillService,
     ShutDown,
 }
@@ -181,7 +179,6 @@ impl Scenario {
                 Event::StartAllOnboot,
                 Event::StopService,
                 Event::Upgrade,
-                Event::UpgradeFromNotes,
                 Event::KillService,
                 Event::ShutDown,
             ];
