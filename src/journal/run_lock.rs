@@ -1,16 +1,12 @@
 //! Locks an image against other runs of this tool. A lock is a `flock` on a file in
 //! `/run/rbd-preflight/`, which the kernel frees when its process ends, however it ends. The files
 //! stay; an unlocked one means nothing.
-//!
-//! Release 0.1.0 has its locks in [`crate::legacy::lock_files::LEGACY_LOCKS`]. Both programs can
-//! run on one node during an upgrade, so an image is locked there too.
 
 pub use crate::sys::private_dir::RUN;
 
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::error_text;
 use crate::facts::run_id::LockHolder;
-use crate::legacy::lock_files::{self, LEGACY_LOCKS};
 use crate::rbd::identity::ImageIdentity;
 use crate::sys::private_dir::{PrivateDir, file_name, lock_within};
 use crate::sys::root::Root;
@@ -40,8 +36,7 @@ struct LockFileText {
     #[serde(flatten)]
     holder: LockHolder,
     /// Whether the run has not begun its change yet, so that none of the image's clients is its
-    /// own. Earlier releases do not write this field.
-    #[serde(default)]
+    /// own.
     only_looks: bool,
 }
 
@@ -60,8 +55,7 @@ pub struct Busy {
 pub struct RunLock {
     name: LockName,
     holder: LockHolder,
-    /// The lock itself, and release 0.1.0's of the same image.
-    files: Vec<Flock<File>>,
+    file: Flock<File>,
 }
 
 impl LockName {
@@ -91,11 +85,6 @@ impl LockName {
     fn file(&self) -> String {
         file_name(&self.parts)
     }
-
-    /// Whether release 0.1.0 locks this too, in a file of the same name: it knows no ids of images.
-    fn is_former(&self) -> bool {
-        self.parts.first().is_some_and(|what| what == "image")
-    }
 }
 
 impl fmt::Display for LockName {
@@ -116,35 +105,28 @@ impl RunLock {
     ) -> Result<Self> {
         let started = Instant::now();
         let directory = PrivateDir::create(&root.path(RUN))?;
-        let own = directory.file(&name.file(), OFlag::O_CREAT | OFlag::O_RDWR)?;
-        let former = if name.is_former() { lock_files::open(root, &name.file()) } else { None };
-        let mut files = Vec::new();
-        for file in [own].into_iter().chain(former) {
-            let left = timeout.saturating_sub(started.elapsed());
-            match lock_within(file, FlockArg::LockExclusiveNonblock, left) {
-                Ok(file) => files.push(file),
-                Err((file, Errno::EWOULDBLOCK)) => {
-                    let busy = Busy {
-                        name: name.clone(),
-                        holder: read_text(&file).map(|text| text.holder),
-                        waited: started.elapsed(),
-                    };
-                    return Err(busy.into());
-                }
-                Err((_, e)) => return Err(e).with_context(|| format!("cannot lock {name}")),
+        let file = directory.file(&name.file(), OFlag::O_CREAT | OFlag::O_RDWR)?;
+        let file = match lock_within(file, FlockArg::LockExclusiveNonblock, timeout) {
+            Ok(file) => file,
+            Err((file, Errno::EWOULDBLOCK)) => {
+                let busy = Busy {
+                    name: name.clone(),
+                    holder: read_text(&file).map(|text| text.holder),
+                    waited: started.elapsed(),
+                };
+                return Err(busy.into());
             }
-        }
-        let lock = Self { name: name.clone(), holder, files };
+            Err((_, e)) => return Err(e).with_context(|| format!("cannot lock {name}")),
+        };
+        let lock = Self { name: name.clone(), holder, file };
         lock.write_holder(true);
         Ok(lock)
     }
 
-    /// Writes the holder into the lock files. This is only informational, so errors are logged.
+    /// Writes the holder into the lock file. This is only informational, so errors are logged.
     fn write_holder(&self, only_looks: bool) {
-        for file in &self.files {
-            if let Err(e) = write(file, &LockFileText { holder: self.holder, only_looks }) {
-                log::debug!("cannot write the holder of {}: {e:#}", self.name);
-            }
+        if let Err(e) = write(&self.file, &LockFileText { holder: self.holder, only_looks }) {
+            log::debug!("cannot write the holder of {}: {e:#}", self.name);
         }
     }
 
@@ -208,15 +190,8 @@ pub fn rebuilding(root: &Root, image: ImageIdentity<'_>) -> Option<LockHolder> {
 }
 
 fn holder(root: &Root, name: &LockName) -> Option<LockFileText> {
-    let former = name.is_former().then_some(LEGACY_LOCKS);
-    [RUN].into_iter().chain(former).find_map(|directory| holder_in(root, directory, name))
-}
-
-fn holder_in(root: &Root, directory: &str, name: &LockName) -> Option<LockFileText> {
-    let file = PrivateDir::open(&root.path(directory))
-        .ok()??
-        .try_file(&name.file(), OFlag::O_RDONLY)
-        .ok()??;
+    let file =
+        PrivateDir::open(&root.path(RUN)).ok()??.try_file(&name.file(), OFlag::O_RDONLY).ok()??;
     // A shared lock does not disturb other probes, and a run that wants the lock retries.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Err((file, Errno::EWOULDBLOCK)) => {
@@ -229,9 +204,7 @@ fn holder_in(root: &Root, directory: &str, name: &LockName) -> Option<LockFileTe
 impl Drop for RunLock {
     fn drop(&mut self) {
         // An empty file shows that nobody holds it; if that fails, the next holder writes over it.
-        for file in &self.files {
-            let _ = file.set_len(0);
-        }
+        let _ = self.file.set_len(0);
     }
 }
 
@@ -406,68 +379,13 @@ mod tests {
         assert!(long("a").len() <= 255 && long("a") != long("b"));
     }
 
-    /// The name that release 0.1.0's own binary gives the lock file of the image `a`.
-    const FILE: &str = "image,b1d8,rbd,,a";
-
-    /// As release 0.1.0 locks that image.
-    fn former(root: &Root) -> Flock<File> {
-        let directory = PrivateDir::create(&root.path("/run/lock/rbd-preflight")).unwrap();
-        let file = directory.file(FILE, OFlag::O_CREAT | OFlag::O_RDWR).unwrap();
-        lock_within(file, FlockArg::LockExclusiveNonblock, SOON).unwrap()
-    }
-
+    /// During an upgrade, a run of the previous release may still hold its lock under this name.
     #[test]
-    fn an_image_that_release_0_1_0_has_locked_is_busy() {
+    fn the_file_of_a_lock_keeps_its_name_and_format() {
         let (_directory, root) = root();
-        let held = former(&root);
-        write(&held, &US).unwrap();
-        let busy = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap_err();
-        assert_eq!(busy.downcast_ref::<Busy>().unwrap().holder, Some(US));
-        assert_eq!(changing_run(&root, image("a")), Some(US));
-        let _other = RunLock::acquire(&root, &disk("b"), US, SOON).unwrap();
-        drop(held);
-        let _taken = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();
-    }
-
-    #[test]
-    fn an_image_that_is_locked_here_is_locked_for_release_0_1_0_too() {
-        let (_directory, root) = root();
-        let held = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();
-        let directory = PrivateDir::open(&root.path(LEGACY_LOCKS)).unwrap().unwrap();
-        let file = || directory.file(FILE, OFlag::O_RDWR).unwrap();
-        assert_eq!(read_text(&file()).map(|text| text.holder), Some(US));
-        assert!(lock_within(file(), FlockArg::LockExclusiveNonblock, SOON).is_err());
-        drop(held);
-        assert!(lock_within(file(), FlockArg::LockExclusiveNonblock, SOON).is_ok());
-    }
-
-    /// Any user may write to /run/lock.
-    #[test]
-    fn what_others_plant_in_place_of_the_former_locks_neither_blocks_nor_fails_a_run() {
-        type Plant = fn(&std::path::Path, &std::path::Path);
-        let plants: [Plant; 4] = [
-            |place, victim| std::os::unix::fs::symlink(victim, place).unwrap(),
-            |place, _| std::fs::write(place, "").unwrap(),
-            |place, _| {
-                std::fs::create_dir(place).unwrap();
-                nix::unistd::mkfifo(&place.join(FILE), nix::sys::stat::Mode::S_IRWXU).unwrap();
-            },
-            |place, victim| {
-                std::fs::create_dir(place).unwrap();
-                std::os::unix::fs::symlink(victim.join("a"), place.join(FILE)).unwrap();
-            },
-        ];
-        for (number, plant) in plants.into_iter().enumerate() {
-            let (directory, root) = root();
-            let victim = directory.path().join("victim");
-            std::fs::create_dir(&victim).unwrap();
-            std::fs::create_dir_all(root.path("/run/lock")).unwrap();
-            plant(&root.path(LEGACY_LOCKS), &victim);
-            let _held = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();
-            let second = RunLock::acquire(&root, &disk("a"), US, SOON);
-            assert!(second.unwrap_err().is::<Busy>(), "{number}");
-            assert_eq!(std::fs::read_dir(&victim).unwrap().count(), 0, "{number}");
-        }
+        let _held = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();
+        let text = std::fs::read_to_string(root.path("/run/rbd-preflight/image,b1d8,rbd,,a"));
+        assert_eq!(text.unwrap(), r#"{"pid":4242,"vmid":516,"only_looks":true}"#);
     }
 
     /// Not a test: the process that the next test kills.

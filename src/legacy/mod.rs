@@ -2,7 +2,6 @@
 
 pub mod disabled_features;
 pub mod hookscript_migration;
-pub mod lock_files;
 pub mod own_script_files;
 pub mod rbd_id_mtime;
 pub mod unknown_settings;

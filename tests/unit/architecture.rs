@@ -16,8 +16,7 @@ const ROOMS: [&str; 16] = [
 ];
 
 /// The files outside the tools that have to call `legacy`, which is in the same layer as `change`.
-const CALLS_LEGACY: [&str; 5] = [
-    "journal::run_lock",
+const CALLS_LEGACY: [&str; 4] = [
     "read::disabled_features",
     "change::hook::own_script",
     "change::permitted::files",
@@ -162,7 +161,6 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
             "change",
             "sys",
             "journal",
-            "legacy::lock_files",
             "read::guest_caches",
             "read::unwatched_since",
             "tools::watch::mailer",
