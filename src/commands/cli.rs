@@ -272,16 +272,10 @@ pub struct Start {
     /// yet (used by the package's systemd unit)
     #[arg(long, requires = "all")]
     pub at_boot: bool,
-    /// Has no effect: every start leaves a lock to QEMU where it can
-    #[arg(long, hide = true, conflicts_with = "all")]
-    pub leave_locks: bool,
-    /// Give the guest back to HA first, which has given it up
-    #[arg(long, hide = true, conflicts_with = "all")]
-    pub from_error: bool,
     /// Do not let this finding stop this one start; may be given more than once. Findings that can
     /// put data at risk are refused, and so are guests that HA manages
     #[arg(long, value_name = "CODE", value_parser = code, value_delimiter = ',',
-        conflicts_with_all = ["all", "from_error"])]
+        conflicts_with = "all")]
     pub ignore: Vec<Code>,
     /// How many times to try; if an image cannot be opened or mapped, the last try turns the image
     /// features of the guest's disks off and on again

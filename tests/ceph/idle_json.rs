@@ -25,16 +25,6 @@ fn a_guest_that_already_runs_is_started_without_a_try() {
 }
 
 #[test]
-fn a_guest_that_is_given_back_to_ha_has_no_tries() {
-    let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
-    node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate stopped\n"));
-    node.write(&format!("/fakes.fail/{vmid}"), "9\nno such bridge\n");
-    report(&node, &format!("start {vmid} --yes --tries 1"), "start");
-    let expected = json!({ "schema": 1, "vmid": vmid, "started": false, "tries": [] });
-    assert_eq!(report(&node, &format!("start {vmid} --from-error"), "start"), expected);
-}
-
-#[test]
 fn a_key_that_needs_no_repair_has_no_steps() {
     let node = Node::new();
     for (option, state) in [("--dry-run", "planned"), ("--yes", "done")] {

@@ -29,14 +29,12 @@ fn the_hook_does_not_check_twice_for_a_person() {
 }
 
 #[test]
-fn start_does_not_check_twice_and_accepts_its_old_flag() {
-    for flag in [None, Some("--leave-locks")] {
-        let (node, vmid, spec) = with_dead_client();
-        let mut start = node.command(["start", &vmid.to_string(), "--yes"]);
-        let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
-        start.args(flag).env("PATH", format!("{fakes}:{}", std::env::var("PATH").unwrap()));
-        let ran = Ran::of(start);
-        node.qm("stop", vmid);
-        assert_left_to_qemu(&node, &spec, &ran);
-    }
+fn start_does_not_check_twice() {
+    let (node, vmid, spec) = with_dead_client();
+    let mut start = node.command(["start", &vmid.to_string(), "--yes"]);
+    let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
+    start.env("PATH", format!("{fakes}:{}", std::env::var("PATH").unwrap()));
+    let ran = Ran::of(start);
+    node.qm("stop", vmid);
+    assert_left_to_qemu(&node, &spec, &ran);
 }

@@ -30,7 +30,6 @@ mod refusals;
 mod summary;
 
 use crate::base::exit::Exit;
-use crate::change::ha_hand_back;
 use crate::change::session::GuestSession;
 use crate::commands::cli::Start;
 use crate::commands::confirm::confirm_start;
@@ -40,7 +39,7 @@ use crate::commands::start::real_start::RealStart;
 use crate::commands::start::refusals::{
     BeforeTries, StartPlan, decide_before_tries, refuse_with_findings, refuse_wrong_ignore,
 };
-use crate::commands::start::summary::{print_failed_hand_back, print_json, print_summary};
+use crate::commands::start::summary::{print_json, print_summary};
 use crate::commands::{deferred_starts, guests};
 use crate::diagnose::diagnose;
 use crate::flow::start::{TriesEnd, TryOptions, start_with_tries};
@@ -63,9 +62,6 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let vmid = guests::vmid(root, guest)?;
     refuse_lost_guest(root, vmid)?;
     let mut session = GuestSession::open(root, vmid)?.acting();
-    if options.from_error {
-        return start_from_error(&session, options);
-    }
     refuse_wrong_ignore(&session, &options.ignore)?;
     session.policy.ignore_once.clone_from(&options.ignore);
 
@@ -87,21 +83,6 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
             make_tries(&session.with_trigger(Trigger::Start { reset: false }), options, &plan)
         }
     }
-}
-
-/// Gives the guest back to HA, and waits for HA to start it.
-fn start_from_error(session: &GuestSession, options: &Start) -> Result<Exit> {
-    let pve = RealStart::new(session, options, true);
-    ha_hand_back::hand_back(&session.root, &session.guest)?;
-    let is_up = pve.await_start_by_ha(since_boot().saturating_add(limit(options)));
-    if options.json {
-        print_json(session, &[], is_up);
-    }
-    if is_up {
-        return Ok(Exit::Ready);
-    }
-    print_failed_hand_back(&pve);
-    Ok(Exit::Stopped)
 }
 
 /// Says what the first check has left open, and asks whether to go ahead.
@@ -128,7 +109,7 @@ fn make_tries(session: &GuestSession, options: &Start, plan: &StartPlan) -> Resu
         text::event(event).iter().for_each(|line| tell(options, line));
     });
     let pve = RealStart::new(session, options, plan.is_by_ha);
-    let limit = limit(options);
+    let limit = options.deadline.map_or(LIMIT, Duration::from_secs);
     let deadline = since_boot().saturating_add(limit);
     let try_options = TryOptions { tries: options.tries, limit, hook_decides: plan.hook_decides };
     let (tries, mut end) = start_with_tries(&world, &pve, &session.policy, try_options)?;
@@ -137,8 +118,4 @@ fn make_tries(session: &GuestSession, options: &Start, plan: &StartPlan) -> Resu
     }
     print_summary(&pve, &tries, end);
     Ok(end.exit())
-}
-
-fn limit(options: &Start) -> Duration {
-    options.deadline.map_or(LIMIT, Duration::from_secs)
 }

@@ -92,21 +92,6 @@ pub fn print_summary(pve: &RealStart, tries: &[Try], end: TriesEnd) {
     }
 }
 
-/// Says why the guest does not run after `--from-error`.
-pub fn print_failed_hand_back(pve: &RealStart) {
-    let session = pve.session;
-    if pve.is_pending_in_ha() {
-        print_on_stderr(&describe_pending_request(pve));
-    } else if let Some(withdrawal) = pve.withdrawal_from_ha() {
-        print_on_stderr(&[not_started_line(session, &withdrawal)]);
-    } else {
-        let why = pve.quote_failed_task().unwrap_or_else(|| HA_GAVE_UP.to_owned());
-        let mut lines = vec![not_started_line(session, &why)];
-        lines.extend(way_out_of_error(session));
-        print_on_stderr(&lines);
-    }
-}
-
 fn print_on_stderr(lines: &[String]) {
     for line in lines {
         errln!("{}", hanging("", &plain(line), stderr_width()));

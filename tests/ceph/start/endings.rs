@@ -186,22 +186,6 @@ fn ha_gives_up_after_it_has_moved_the_guest() {
 }
 
 #[test]
-fn a_guest_is_given_back_to_ha() {
-    let (node, vmid) = healthy();
-    give_to_ha(&node, vmid, "stopped");
-    fails(&node, vmid, 2, "", TOO_LARGE);
-    assert_eq!(start(&node, vmid, "--yes --tries 1").code, 3);
-    let ran = start(&node, vmid, "--from-error");
-    let [why, way_out] = summary(&ran.stderr)[..] else { panic!("{ran:?}") };
-    assert_eq!((ran.code, ran.stdout.as_str(), why), (3, "", TOO_LARGE));
-    assert!(way_out.starts_with("HA now has it in the state `error`"), "{ran:?}");
-
-    let ran = start(&node, vmid, "--from-error");
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, ""), "{ran:?}");
-    stop(&node, vmid);
-}
-
-#[test]
 fn a_template_or_a_locked_guest_gets_no_try() {
     for (line, why) in [("template: 1\n", "is a template"), ("lock: clone\n", "is locked (clone)")]
     {
