@@ -583,21 +583,31 @@ fn a_yes_that_is_acted_on_holds_the_other_nodes_back() {
     wait.wait().unwrap();
 }
 
-/// One node drives a rolling upgrade. The node that goes down next runs an older release, which
-/// reports neither its boot ID nor its Ceph daemons.
+/// Its daemons may be needed, and a reservation needs the ID of its boot.
 #[test]
-fn a_node_with_an_older_release_may_go_down() {
+fn a_node_whose_answer_is_incomplete_gets_no_yes() {
     let cluster = three_nodes("pve1=mon,osd pve2=mon,osd pve3=mon,osd");
-    let peer = cluster.one.path("/peers/pve2");
-    let current = cluster.one.path("/peers/pve2-current");
-    std::fs::rename(&peer, &current).unwrap();
-    let without = "import json, sys; said = json.load(sys.stdin); said.pop('boot', None); \
-        said.pop('ceph_daemons', None); print(json.dumps(said))";
-    let script = format!("#!/bin/sh\n'{}' \"$@\" | python3 -c \"{without}\"\n", current.display());
-    executable(&peer, &script);
     assert_eq!(cluster.leave("pve2").1, 0);
-    let ran = cluster.one.run(["leave", "pve2", "--wait", "--deadline", "60"]);
-    assert!(ran.code == 0 && ran.stderr.contains("older release"), "{ran:?}");
+    let peer = cluster.one.path("/peers/pve2");
+    let complete = cluster.one.path("/peers/pve2-complete");
+    std::fs::rename(&peer, &complete).unwrap();
+    for (lacking, question) in [
+        ("boot=None, ceph_daemons=None", "which Ceph daemons run on it"),
+        ("boot=None", "when it has booted"),
+    ] {
+        let edit =
+            format!("import json, sys; print(json.dumps(json.load(sys.stdin) | dict({lacking})))");
+        let script = format!("#!/bin/sh\n'{}' \"$@\" | python3 -c '{edit}'\n", complete.display());
+        executable(&peer, &script);
+        let mut wait = cluster.on("pve1", ["leave", "pve2", "--wait", "--deadline", "300"]);
+        let mut wait = wait.env("COLUMNS", "200").stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(wait.stdout.take().unwrap()).lines().map(Result::unwrap);
+        assert!(lines.any(|line| line.starts_with("not known: ") && line.contains(question)));
+        assert_eq!(wait.try_wait().unwrap(), None, "it looks again");
+        wait.kill().unwrap();
+        wait.wait().unwrap();
+        assert!(!cluster.one.path("/etc/pve/rbd-preflight/leaving/pve2").exists());
+    }
 }
 
 #[test]

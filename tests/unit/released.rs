@@ -256,7 +256,7 @@ fn every_metric_has_its_name_and_labels() {
     }
 }
 
-/// `rehearse` queries nodes that may still run an older release.
+/// During an upgrade, `rehearse` and `leave` query nodes that run another release.
 #[test]
 fn every_answer_of_another_node_is_understood() {
     let answers =

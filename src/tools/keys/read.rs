@@ -206,9 +206,8 @@ pub struct KeyTypeSupport {
     pub kernel: Option<bool>,
     /// Proxmox VE's own check of keyrings.
     pub check: Option<bool>,
-    /// The node's guests and kernel mappings. Earlier releases do not report them.
-    #[serde(default)]
-    pub in_use: Option<Reading<NodeUse>>,
+    /// The node's guests and kernel mappings.
+    pub in_use: Reading<NodeUse>,
 }
 
 impl KeyTypeSupport {
@@ -221,7 +220,7 @@ impl KeyTypeSupport {
             libraries: ffi::release().and_then(|release| knows_aes256k(&release)),
             kernel: kernel.takes_aes256k.known().copied().or(by_version),
             check: installed_check(root).known().map(accepts_aes256k),
-            in_use: Some(NodeUse::read(root, &kernel).into()),
+            in_use: NodeUse::read(root, &kernel).into(),
         })
     }
 
@@ -286,7 +285,7 @@ mod tests {
             libraries: Some(true),
             kernel: Some(false),
             check: Some(true),
-            in_use: None,
+            in_use: Reading::Known(NodeUse::default()),
         };
         assert_eq!(fit.why_not(false, true), None);
         assert_eq!(fit.why_not(true, false).as_deref(), Some("the kernel on a cannot use it"));

@@ -11,7 +11,6 @@ use crate::facts::pve::storage::RbdStorage;
 use crate::rbd::findings::Advice;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::caps::admin;
-use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::cluster_tasks::{find_migrations, list_tasks};
 use crate::read::pve::connection::connection;
 use crate::read::pve::guest;
@@ -37,7 +36,7 @@ use crate::tools::leave::ok_to_stop::{self, OkToStop};
 use crate::tools::leave::reboot_reservation::{self, RebootReservation, RebootReservations};
 use crate::tools::leave::{quorum_votes, report};
 use crate::tools::rehearse::command;
-use crate::tools::rehearse::diagnose::{NodeReport, RehearsalRow};
+use crate::tools::rehearse::diagnose::RehearsalRow;
 use anyhow::Result;
 use std::collections::{BTreeMap, HashMap};
 use std::thread::sleep;
@@ -93,14 +92,6 @@ pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
         }
         if is_last {
             let is_late = options.wait && decision.exit() != Exit::Ready;
-            if options.wait && !is_late && !decision.is_reserved {
-                errln!(
-                    "rbd-preflight: {} has an older release, so the other nodes do not count it \
-                        as down: {}",
-                    plain(&node),
-                    Advice::OneNodeAtATime.text()
-                );
-            }
             if is_late {
                 errln!(
                     "rbd-preflight: the deadline passed, and {} still may not go down",
@@ -132,8 +123,7 @@ fn judge(root: &Root, node: &str, deadline: LeaveDeadline, reserve: bool) -> Opt
         }
     };
     let mut decision = decide(&survey);
-    let can_reserve = !survey.answer_of(node).is_some_and(NodeReport::is_of_an_older_release);
-    if reserve && decision.exit() == Exit::Ready && can_reserve {
+    if reserve && decision.exit() == Exit::Ready {
         match make_reservation(root, &survey, &reservations) {
             Ok(ReservationResult::Yes) => decision.is_reserved = true,
             Ok(ReservationResult::Overtaken) => return None,
@@ -154,8 +144,7 @@ fn make_reservation(
 ) -> Result<ReservationResult, Failure> {
     let boot = survey.answer_of(&survey.node).and_then(|answer| answer.boot.as_ref());
     let boot = boot.ok_or_else(|| {
-        let why = "it did not say; is its rbd-preflight older than this one?";
-        Failure::new(format!("ask {} when it has booted", survey.node), why)
+        Failure::new(format!("ask {} when it has booted", survey.node), "it did not say")
     })?;
     let reservation =
         RebootReservation { boot: boot.id.clone(), uptime: boot.uptime, at: now().as_secs() };
@@ -223,15 +212,11 @@ fn survey_node(
     };
     let answer = columns.iter().find(|column| column.node == node).map(|column| &column.answer);
     let node_report = answer.and_then(|answer| answer.as_ref().ok());
-    let daemons = match node_report {
-        // Then only the daemons that Ceph itself lists are counted.
-        Some(answer) if answer.is_of_an_older_release() => Some(Daemons::default()),
-        _ => node_report.and_then(|answer| answer.ceph_daemons),
-    };
+    let daemons = node_report.and_then(|answer| answer.ceph_daemons);
     let daemons = daemons.ok_or_else(|| {
         let why = match answer {
             Some(Err((_, why))) => why.as_str(),
-            _ => "it did not say; is its rbd-preflight older than this one?",
+            _ => "it did not say",
         };
         Failure::new(format!("ask {node} which Ceph daemons run on it"), why)
     });

@@ -618,11 +618,10 @@ mod tests {
         assert_eq!(reasons(&look(rows.clone())), []);
         rows.push(row(4, Some(true), [Ready; 3]));
         assert_eq!(reasons(&look(rows.clone())), [(Some(4), Why::NoMemory(4 * GIB))]);
-        let mut older = look(rows);
-        older.columns[1] = column("pve2", None);
-        // An older release does not report its free memory.
+        let mut unreported = look(rows);
+        unreported.columns[1] = column("pve2", None);
         let unknown = Why::Unknown("whether another node has memory for it".to_owned());
-        assert!(reasons(&older).contains(&(Some(3), unknown)));
+        assert!(reasons(&unreported).contains(&(Some(3), unknown)));
     }
 
     #[test]

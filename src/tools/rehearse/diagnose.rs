@@ -31,13 +31,6 @@ pub struct NodeReport {
     pub unread: Vec<UnreadConfig>,
 }
 
-impl NodeReport {
-    /// Whether the node runs a release that reports neither its boot nor its Ceph daemons.
-    pub fn is_of_an_older_release(&self) -> bool {
-        self.boot.is_none() && self.ceph_daemons.is_none()
-    }
-}
-
 /// A guest whose config a node could not read.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct UnreadConfig {

@@ -89,10 +89,10 @@ pub fn unasked(why: &str) -> UnreachableNode {
 }
 
 fn ask(root: &Root, this: &str, members: &Members, node: &str) -> Result<NodeUse, UnreachableNode> {
-    /// The part of `keys --here` that matters; earlier releases do not have it.
+    /// The part of `keys --here` that matters.
     #[derive(Deserialize)]
     struct KeysAnswer {
-        in_use: Option<Reading<NodeUse>>,
+        in_use: Reading<NodeUse>,
     }
     let failed = |failure: Failure| unasked(&failure.to_string());
     if node == this {
@@ -108,9 +108,8 @@ fn ask(root: &Root, this: &str, members: &Members, node: &str) -> Result<NodeUse
     let command =
         peer_ssh::command(root, node, address, &["rbd-preflight", "keys", "--here"], PEER);
     match process::ask(&command).and_then(|outcome| outcome.json::<KeysAnswer>()) {
-        Ok(KeysAnswer { in_use: Some(Reading::Known(found)) }) => Ok(found),
-        Ok(KeysAnswer { in_use: Some(Reading::Unknown(failure)) }) => Err(failed(failure)),
-        Ok(KeysAnswer { in_use: None }) => Err(unasked("its rbd-preflight is older")),
+        Ok(KeysAnswer { in_use: Reading::Known(found) }) => Ok(found),
+        Ok(KeysAnswer { in_use: Reading::Unknown(failure) }) => Err(failed(failure)),
         Err(error) => Err(unasked(error_text(&error).lines().next_back().unwrap_or_default())),
     }
 }
