@@ -141,7 +141,6 @@ impl PeerSnippetQuery<'_> {
             snippet: Presence::Unknown,
             program: Presence::Unknown,
             release: None,
-            lacks_report_mode: false,
             is_writable: false,
             text: why.to_owned(),
         };
@@ -208,10 +207,6 @@ impl PeerSnippetQuery<'_> {
             },
             program: presence(answer.program.is_some()),
             release: answer.release.clone(),
-            lacks_report_mode: answer
-                .program
-                .as_ref()
-                .is_some_and(|it| it.ends_with(" without-report")),
             is_writable: *file == File::Missing && self.errand == SnippetRequest::Ask,
             text: texts.join("; "),
         }
@@ -227,7 +222,7 @@ fn parse_answer(outcome: &Outcome, files: usize) -> Result<ScriptAnswer> {
     // Skip any output of login scripts.
     let mut lines = text.lines().skip_while(|line| line.split(' ').next() != Some("program"));
     let program = lines.next().and_then(|line| line.strip_prefix("program "));
-    // `/usr/sbin/rbd-preflight rbd-preflight 0.3.0`
+    // `/usr/sbin/rbd-preflight rbd-preflight 0.3.6`
     let release = program.and_then(|program| program.split(' ').nth(2)).map(str::to_owned);
     let program = program.map(str::to_owned);
     let answers = lines.take(files).map(file).collect::<Result<Vec<File>>>()?;

@@ -4,4 +4,3 @@ pub mod disabled_features;
 pub mod hookscript_migration;
 pub mod own_script_files;
 pub mod rbd_id_mtime;
-pub mod unknown_settings;

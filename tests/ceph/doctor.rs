@@ -115,76 +115,28 @@ fn a_node_whose_starts_at_boot_nobody_makes_up_for_is_told_so() {
     assert_eq!(told(), None, "it is switched off");
 }
 
-/// The cluster-wide settings are read by nodes of both releases.
-#[test]
-fn settings_that_an_older_node_does_not_understand_are_named() {
-    let node = healthy();
-    let older = |release: &str| {
-        let answer = format!("program /usr/sbin/rbd-preflight rbd-preflight {release}");
-        executable(&node.path("/peers/pve2"), &format!("#!/bin/sh\necho '{answer}'\necho there\n"));
-    };
-    let told = |text: &str| {
-        node.write("/etc/pve/rbd-preflight.yaml", text);
-        let (code, checks) = doctor(&node);
-        let found = checks.iter().any(|check| check["name"] == "settings-elsewhere");
-        (code, found.then(|| check(&checks, "settings-elsewhere")))
-    };
-    // `doctor` queries other nodes to check what this node's guests need there.
-    let vmid = new_vmid();
-    node.vm(vmid, "hookscript: local:snippets/rbd-preflight\n");
-    older("0.1.0 without-report");
-    let (code, found) = told("mode: repair\nguests:\n  516:\n    deadline: 2m\n");
-    let (state, detail, remedy) = found.unwrap();
-    assert_eq!((code, state.as_str()), (1, "fail"));
-    assert!(detail.contains("on pve2") && detail.contains("rbd-preflight.yaml:4"), "{detail}");
-    assert!(remedy.starts_with("write `deadline: 120`"), "{remedy}");
-    let (_, detail, remedy) = told("late_start: 2h\nmap: true\nreaders: [10.0.0.9]\n").1.unwrap();
-    assert_eq!(
-        detail,
-        "guests on pve2 start without a check or a repair: release 0.1.0 there does not \
-            understand `late_start` (/etc/pve/rbd-preflight.yaml:1), \
-            `readers` (/etc/pve/rbd-preflight.yaml:3)"
-    );
-    assert_eq!(remedy, "install this release on pve2");
-    for (text, named) in [
-        ("guests: {516: {shared_disks: [scsi1]}}", "`shared_disks`"),
-        ("guests: {516: {mode: repair}}\nguests: {517: {mode: repair}}", "`guests: … guests: …`"),
-        ("storages: {ceph: {mode: report}}", "`mode: report`"),
-        ("ignore: [lock-stale, lock-owner-alive]", "`ignore: [lock-owner-alive]`"),
-    ] {
-        let (code, found) = told(text);
-        assert!(code == 1 && found.unwrap().1.contains(named), "{text}");
-    }
-    // It refuses no start because of `mode: report`, since it checks none.
-    told("mode: report\n");
-    assert!(doctor(&node).1.iter().all(|check| check["name"] != "mode-elsewhere"));
-    let understood = format!(
-        "deadline: 120\non_error: block\nmap: false\nchange:\nfeatures: {{krbd: pve}}\n\
-            storages: {{ceph: {{change: {{locks: false}}, ignore: [lock-stale]}}}}\n\
-            guests: {{{vmid}: {{mode: off, watcher_grace: 0}}}}\n"
-    );
-    assert_eq!(told(&understood), (0, None));
-    older("0.2.0 without-report");
-    assert_eq!(told("deadline: 2m\nlate_start: 0\n"), (0, None));
-}
-
 #[test]
 fn a_node_that_does_not_know_mode_report_is_named() {
     let node = healthy();
     with_second_node(&node.path("/"));
+    // `doctor` queries other nodes to check what this node's guests need there.
     node.vm(new_vmid(), "hookscript: local:snippets/rbd-preflight\n");
-    let told = |text: &str| {
-        node.write("/etc/pve/rbd-preflight.yaml", text);
-        doctor(&node).1.into_iter().find(|check| check["name"] == "mode-elsewhere")
-    };
-    assert_eq!(told("mode: report\n"), None, "it has this release");
+    let is_named = || doctor(&node).1.iter().any(|check| check["name"] == "release:pve2");
+    assert!(!is_named(), "it has this release");
     let program = node.path("/pve2/usr/sbin/rbd-preflight");
     std::fs::remove_file(&program).unwrap();
-    executable(&program, "#!/bin/sh\n[ $1 = --version ] || exit 2\necho rbd-preflight 0.2.0\n");
-    let found = told("guests: {516: {mode: report}}\n").unwrap();
-    assert_eq!([&found["state"], &found["remedy"]], ["warn", "install this release on pve2"]);
-    node.write("/etc/rbd-preflight/config.yaml", "mode: report\n");
-    assert_eq!(told("mode: check\n"), None, "it does not read this node's own file");
+    assert!(!is_named(), "a missing program has its own check");
+    for (script, expected, words) in [
+        ("echo 'rbd-preflight 9.0.0 (1a2b3c4d5e6f)'", "warn", "pve2 has rbd-preflight 9.0.0, and"),
+        ("echo rbd-preflight 0.2.0", "warn", "pve2 has rbd-preflight 0.2.0, and"),
+        ("exit 127", "unknown", "prints no release on pve2"),
+    ] {
+        executable(&program, &format!("#!/bin/sh\n{script}\n"));
+        let (code, checks) = doctor(&node);
+        let (state, detail, remedy) = check(&checks, "release:pve2");
+        assert_eq!((code, state.as_str()), (0, expected), "{checks:#?}");
+        assert!(detail.contains(words) && remedy.contains("release on pve2"), "{detail}: {remedy}");
+    }
 }
 
 #[test]

@@ -68,7 +68,6 @@ fn the_metrics_of_a_check_are_those_that_are_documented() {
         volid: "local:snippets/rbd-preflight".to_owned(),
         snippet: Presence::Missing,
         program: Presence::Present,
-        lacks_report_mode: false,
         is_writable: true,
         text: String::new(),
     };

@@ -6,17 +6,13 @@
 root=${RBD_PREFLIGHT_ROOT-}
 tool=
 
-# program FOLDER...: prints the program's path and version, if it is in one of the folders, and
-# `without-report` if it does not know `mode: report`.
+# program FOLDER...: prints the program's path and version, if it is in one of the folders.
 program() {
-    local folder lacks=
+    local folder
     for folder; do
         if [ -x "$root$folder/rbd-preflight" ]; then
             tool=$root$folder/rbd-preflight
-            # Its version does not show that, but it then rejects that mode's finding code.
-            timeout 5 "$tool" start --ignore report-only --help >/dev/null 2>&1 </dev/null
-            [ $? != 2 ] || lacks=' without-report'
-            echo "program $folder/rbd-preflight" "$(timeout 5 "$root$folder/rbd-preflight" --version 2>/dev/null </dev/null | head -n 1)$lacks"
+            echo "program $folder/rbd-preflight" "$(timeout 5 "$tool" --version 2>/dev/null </dev/null | head -n 1)"
             return
         fi
     done

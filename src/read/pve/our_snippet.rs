@@ -118,12 +118,9 @@ pub struct OtherNode {
     pub snippet: Presence,
     /// Whether the program is installed. Without it the snippet lets guests start unchecked.
     pub program: Presence,
-    /// The program's release, `0.3.0`; `None` where that is not known.
+    /// The program's release, such as `0.3.6`; `None` where that is not known.
     #[serde(skip)]
     pub release: Option<String>,
-    /// Whether the program is known to take `mode: report` for a mistake.
-    #[serde(skip)]
-    pub lacks_report_mode: bool,
     /// The snippet is missing, and `attach` can put it there.
     #[serde(skip)]
     pub is_writable: bool,
@@ -132,10 +129,6 @@ pub struct OtherNode {
 }
 
 impl OtherNode {
-    pub fn has_first_release(&self) -> bool {
-        self.release.as_deref() == Some("0.1.0")
-    }
-
     /// Whether the node is online and may lack something that `attach` cannot install.
     pub fn is_unprepared(&self) -> bool {
         let snippet = self.snippet == Presence::Present || self.is_writable;

@@ -6,11 +6,10 @@ use crate::commands::cli::{Doctor, GuestName};
 use crate::commands::other_nodes::{self, SnippetRequest};
 use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show};
-use crate::legacy::unknown_settings::unknown_to_0_1_0;
 use crate::read::pve::load::load;
 use crate::read::pve::node::node_name;
 use crate::read::pve::storage::StorageConfig;
-use crate::read::settings::{load_settings, read_file};
+use crate::read::settings::load_settings;
 use crate::report::text;
 use crate::settings::{CLUSTER_FILE, NODE_FILE, Settings};
 use crate::sys::root::Root;
@@ -43,9 +42,6 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
         problems,
         switched_off,
         mode,
-        unknown_to_0_1_0: unknown_to_0_1_0(root),
-        cluster_has_report: read_file(root, CLUSTER_FILE)
-            .is_ok_and(|text| mode::has_report(&Settings::parse([(CLUSTER_FILE, text.as_str())]))),
         late_start: !general.late_start.is_zero(),
     };
     let checks = examine(&facts, &own);

@@ -9,7 +9,6 @@ mod node;
 mod storages;
 
 use crate::diagnose::external_cluster::ClusterRoute;
-use crate::legacy::unknown_settings::UnknownSetting;
 use crate::rbd::findings::{Advice, Code, Severity, ShellLine};
 use crate::settings::Problem;
 use crate::settings::origin::SwitchedOff;
@@ -121,10 +120,6 @@ pub struct OwnSettings {
     pub switched_off: Option<SwitchedOff>,
     /// The mode that is in force; `None` if the settings cannot be read.
     pub mode: Option<DoctorCheck>,
-    /// The entries in the cluster-wide file that release 0.1.0 does not understand.
-    pub unknown_to_0_1_0: Vec<UnknownSetting>,
-    /// Whether the cluster-wide file has `mode: report` anywhere.
-    pub cluster_has_report: bool,
     /// Whether starts that came before Ceph was ready are deferred and retried.
     pub late_start: bool,
 }

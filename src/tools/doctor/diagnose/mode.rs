@@ -1,10 +1,8 @@
-//! Says which mode is in force on this node, and whether the other nodes know it.
+//! Says which mode is in force on this node.
 
 use crate::rbd::findings::Advice;
-use crate::read::pve::our_snippet::OtherNode;
 use crate::settings::{Concerns, Mode, Settings};
 use crate::tools::doctor::diagnose::DoctorCheck;
-use std::collections::BTreeSet;
 
 /// The name of the check. It is shown even if it has passed.
 pub const NAME: &str = "mode";
@@ -48,23 +46,10 @@ pub fn check(settings: &Settings) -> DoctorCheck {
 }
 
 /// Whether any guest or storage has `mode: report`.
-pub fn has_report(settings: &Settings) -> bool {
+fn has_report(settings: &Settings) -> bool {
     settings.general().mode == Mode::Report
         || settings.sections().into_iter().any(|section| {
             let (vmid, storage) = section.guest_and_storage();
             settings.mode_of(vmid, storage) == Mode::Report
         })
-}
-
-/// Names the nodes that do not understand the `mode: report` in the cluster's settings. Release
-/// 0.1.0 then refuses nothing, and has its own check.
-pub(super) fn on_older_nodes(others: &[OtherNode]) -> Option<DoctorCheck> {
-    let older = others.iter().filter(|it| it.lacks_report_mode && !it.has_first_release());
-    let older = older.map(|it| it.node.as_str());
-    let nodes = Vec::from_iter(older.collect::<BTreeSet<_>>()).join(", ");
-    let detail = format!(
-        "rbd-preflight on {nodes} does not know `mode: report`, and may refuse starts there"
-    );
-    let check = DoctorCheck::warn("mode-elsewhere", detail);
-    (!nodes.is_empty()).then(|| check.remedy(&Advice::UpgradeNodes { nodes }))
 }

@@ -4,14 +4,14 @@
 use crate::base::reading::Reading;
 use crate::journal;
 use crate::journal::deferred_starts::UNIT;
-use crate::legacy::unknown_settings::UnknownSetting;
 use crate::rbd::findings::{Advice, Severity};
+use crate::read::pve::our_snippet::{OtherNode, Presence};
 use crate::settings::origin::SwitchedOff;
-use crate::settings::{CLUSTER_FILE, Concerns, NODE_FILE};
+use crate::settings::{Concerns, NODE_FILE};
 use crate::tools::doctor::diagnose::guests::is_hooked;
 use crate::tools::doctor::diagnose::{DoctorCheck, OwnSettings, blocks_if};
 use crate::tools::doctor::facts::{DoctorFacts, PROGRAMS};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 pub(super) fn checks(facts: &DoctorFacts, own: &OwnSettings) -> Vec<DoctorCheck> {
     let mut checks = Vec::new();
@@ -53,8 +53,7 @@ pub(super) fn checks(facts: &DoctorFacts, own: &OwnSettings) -> Vec<DoctorCheck>
     checks.extend(clock(facts));
     checks.push(settings(facts, own));
     checks.extend(own.switched_off.as_ref().map(switched_off).or_else(|| own.mode.clone()));
-    checks.extend(settings_of_older_nodes(facts, own));
-    checks.extend(super::mode::on_older_nodes(&facts.elsewhere).filter(|_| own.cluster_has_report));
+    checks.extend(other_releases(&facts.elsewhere));
     checks.push(match &facts.journal {
         Ok(()) => DoctorCheck::ok("journal", format!("{} can be written", journal::DIRECTORY)),
         Err(why) => {
@@ -177,29 +176,29 @@ fn switched_off(SwitchedOff { origin, overrides }: &SwitchedOff) -> DoctorCheck 
     DoctorCheck::warn("mode", detail)
 }
 
-/// Nodes that are not upgraded yet read the cluster's settings too.
-fn settings_of_older_nodes(facts: &DoctorFacts, own: &OwnSettings) -> Option<DoctorCheck> {
-    let older = facts.elsewhere.iter().filter(|node| node.has_first_release());
-    let nodes =
-        Vec::from_iter(older.map(|it| it.node.as_str()).collect::<BTreeSet<_>>()).join(", ");
-    let unknown = &own.unknown_to_0_1_0;
-    if nodes.is_empty() || unknown.is_empty() {
-        return None;
+/// Names the nodes whose program is from another release, or does not say which one it is from.
+fn other_releases(others: &[OtherNode]) -> Vec<DoctorCheck> {
+    const OWN: &str = env!("CARGO_PKG_VERSION");
+    // A node has a row for each snippet.
+    let installed = others.iter().filter(|other| other.program == Presence::Present);
+    let releases: BTreeMap<_, _> = installed.map(|it| (&it.node, it.release.as_deref())).collect();
+    let mut checks = Vec::new();
+    for (node, release) in releases {
+        let name = format!("release:{node}");
+        let check = match release {
+            Some(OWN) => continue,
+            Some(release) => {
+                let detail = format!("{node} has rbd-preflight {release}, and this node has {OWN}");
+                DoctorCheck::warn(name, detail)
+            }
+            None => {
+                let detail = format!("`rbd-preflight --version` prints no release on {node}");
+                DoctorCheck::unknown(name, detail)
+            }
+        };
+        checks.push(check.remedy(&Advice::UpgradeNodes { nodes: node.clone() }));
     }
-    let named = unknown.iter().map(|UnknownSetting { written, line, .. }| {
-        let line = line.map(|line| format!(":{line}")).unwrap_or_default();
-        format!("`{written}` ({CLUSTER_FILE}{line})")
-    });
-    let detail = format!(
-        "guests on {nodes} start without a check or a repair: release 0.1.0 there does not \
-            understand {}",
-        Vec::from_iter(named).join(", ")
-    );
-    let remedy = match unknown.iter().map(|it| it.plain.clone()).collect::<Option<Vec<_>>>() {
-        Some(plain) => Advice::WriteForOlderNodes { plain: plain.join("` and `"), nodes },
-        None => Advice::UpgradeNodes { nodes },
-    };
-    Some(DoctorCheck::fail("settings-elsewhere", detail).remedy(&remedy))
+    checks
 }
 
 fn settings(facts: &DoctorFacts, own: &OwnSettings) -> DoctorCheck {
