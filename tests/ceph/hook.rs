@@ -1,5 +1,7 @@
 //! The hook as Proxmox VE calls it: the real binary and the real snippet.
 
+mod snippet_endings;
+
 use crate::ceph_facts::example;
 use crate::common::node::{DEFAULT, Node, PATIENT, Ran, new_vmid};
 use crate::common::{HANG, Lab, executable, wait_until};
@@ -320,50 +322,6 @@ fn whatever_becomes_of_the_tool_the_guest_starts_unless_a_refusal_was_meant() {
     );
     let ran = snippet(&node, 516, &meant, &path);
     assert_eq!((ran.code, ran.stdout.as_str(), ran.stderr.as_str()), (4, "out\n", ""), "{ran:?}");
-}
-
-/// The nodes share the snippet's storage, and one of them still runs the first release. That
-/// release does not confirm its refusals and does not know `--earlier`. It exits with the code of
-/// the guest's own script that it has recorded for the VMID.
-#[test]
-fn the_first_releases_refusal_stops_the_start_under_the_new_snippet() {
-    let node = Node::new();
-    let tools =
-        program(&node, "/pvesm", &format!("#!/bin/sh\necho {}\n", node.path("/old.sh").display()));
-    let path = format!("PATH={}:$PATH;", std::path::Path::new(&tools).parent().unwrap().display());
-    program(
-        &node,
-        "/old.sh",
-        &format!("#!/bin/sh\necho \"$@\" >>{}\n", node.path("/calls").display()),
-    );
-    let text = std::fs::read_to_string(SNIPPET).unwrap();
-    let plain = program(&node, "/rbd-preflight", &text);
-    let with_old = program(&node, "/rbd-preflight+local+old.sh", &text);
-    let nested = program(&node, "/rbd-preflight+local+rbd-preflight+local+old.sh", &text);
-    let first_release = |end: i32| {
-        let known = "case $2 in --*) echo \"unexpected argument '$2'\" >&2; exit 2 ;; esac";
-        program(&node, "/tool", &format!("#!/bin/sh\n{known}\nexit {end}\n"))
-    };
-    let calls = || std::fs::read_to_string(node.path("/calls")).unwrap_or_default().lines().count();
-    for name in [&plain, &with_old, &nested] {
-        for refusal in [3, 4] {
-            let ran = called(&node, name, 516, &first_release(refusal), &path);
-            assert_eq!((ran.code, calls()), (refusal, 0), "{name}: {ran:?}");
-        }
-    }
-    for (name, expected) in [(&plain, 0), (&with_old, 1), (&nested, 2)] {
-        let ran = called(&node, name, 516, &first_release(0), &path);
-        assert_eq!((ran.code, calls()), (0, expected), "{name}: {ran:?}");
-        assert!(!ran.stderr.contains("itself failed"), "{ran:?}");
-    }
-    assert_eq!(called(&node, &plain, 516, &first_release(7), &path).code, 0);
-    node.write("/etc/pve/rbd-preflight/chain/516", "local:snippets/old.sh\n");
-    assert_eq!(
-        called(&node, &plain, 516, &first_release(7), &path).code,
-        7,
-        "its earlier hookscript refuses"
-    );
-    assert_eq!(called(&node, &plain, 516, &first_release(101), &path).code, 0, "a crash");
 }
 
 #[test]
