@@ -23,6 +23,9 @@ fn parse(text: &str) -> Result<Survey> {
     let value: Value = match serde_json::from_str(text) {
         Ok(value) => value,
         Err(_) if text.trim().is_empty() => bail!("the file is empty"),
+        Err(_) if text.contains('\0') => {
+            bail!("it has NUL bytes, so it is damaged or in UTF-16 without a byte-order mark")
+        }
         Err(error) if error.is_eof() => {
             let why = "part of the file is missing; ask for the whole file";
             bail!("it is cut off at line {}: {why}", error.line())
@@ -96,6 +99,7 @@ mod tests {
             (r#"{"schema":1}"#, "not a survey"),
             ("VM 516 on pve1: ready\n", "not JSON"),
             (" \n", "empty"),
+            (&decode(b"{\0}\0"), "UTF-16 without a byte-order mark"),
         ] {
             let error = format!("{:#}", parse(text).unwrap_err());
             assert!(error.contains(part), "{part}: {error}");

@@ -1,22 +1,10 @@
 //! The text of a file, in whichever encoding an editor saved it.
 
-/// Decodes UTF-8 with or without a byte-order mark, and UTF-16 (Notepad's "Unicode", PowerShell's
-/// `>`). Bytes that are no UTF-8, such as an umlaut in Latin-1, become U+FFFD.
+/// Decodes UTF-8, or UTF-16 if a byte-order mark says so (Notepad's "Unicode", PowerShell's `>`).
+/// Invalid bytes, such as an umlaut in Latin-1, become U+FFFD. UTF-16 without the mark gives a text
+/// with NUL characters, which the parsers of settings and surveys reject.
 pub fn decode(bytes: &[u8]) -> String {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units)
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        // No byte-order mark. This relies on all files that we read starting with an ASCII
-        // character.
-        [1..=127, 0, ..] => utf16(bytes, u16::from_le_bytes),
-        [0, 1..=127, ..] => utf16(bytes, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes))
-            .into_owned(),
-    }
+    encoding_rs::UTF_8.decode(bytes).0.into_owned()
 }
 
 #[cfg(test)]
@@ -34,8 +22,6 @@ mod tests {
             [b"\xef\xbb\xbf", text.as_bytes()].concat(),
             [b"\xff\xfe", little.as_slice()].concat(),
             [b"\xfe\xff", big.as_slice()].concat(),
-            little,
-            big,
         ] {
             assert_eq!(decode(&bytes), text, "{bytes:x?}");
         }

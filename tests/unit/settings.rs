@@ -439,6 +439,24 @@ fn a_no_holds_in_any_encoding() {
     }
 }
 
+/// Whatever such a file says, it does not count as empty.
+#[test]
+fn utf16_without_a_byte_order_mark_forbids_changes_and_is_named() {
+    for text in ["mode: off\n", "mode: repair", "# a remark\n", "\n", "\u{5907}\u{6ce8}: a\n"] {
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            let bytes: Vec<u8> = text.encode_utf16().flat_map(unit).collect();
+            let directory = tempfile::tempdir().unwrap();
+            let root = Root::new(directory.path());
+            std::fs::create_dir_all(root.path(NODE_FILE).parent().unwrap()).unwrap();
+            std::fs::write(root.path(NODE_FILE), &bytes).unwrap();
+            let settings = load_settings(&root).unwrap();
+            assert!(!may_change(&settings, 100), "{bytes:x?}");
+            let said = settings.problems()[0].to_string();
+            assert!(said.contains("UTF-16 without a byte-order mark"), "{said}");
+        }
+    }
+}
+
 /// /etc/pve is empty while `pve-cluster` restarts.
 #[test]
 fn settings_that_cannot_be_seen_for_a_moment_are_not_forgotten() {

@@ -45,6 +45,11 @@ pub enum Value {
 /// Parses the YAML documents of a file; usually there is one. The text is that of
 /// [`with_ascii_punctuation`].
 pub(super) fn parse_documents(text: &str) -> Result<Vec<Node>, Malformed> {
+    if let Some((before, _)) = text.split_once('\0') {
+        let why = "the file has NUL bytes, so it is damaged or in UTF-16 without a byte-order mark \
+            (save it as UTF-8)";
+        return Err(Malformed { line: Some(before.split('\n').count()), why: why.to_owned() });
+    }
     if let Some(line) = too_deep_at(text) {
         let why = format!("more than {DEEPEST_BRACKETS} brackets are open at once");
         return Err(Malformed { line: Some(line), why });
