@@ -21,7 +21,7 @@
 //! | [`journal`] | what was changed, when and why; permits; locks between runs |
 //! | [`sys`] | files, clocks, programs and threads |
 //!
-//! [`legacy`] stands beside them: it reads what release 0.1.0 has left on nodes.
+//! [`legacy`] stands beside them: it migrates what release 0.1.0 has stored on nodes.
 
 #![cfg_attr(docsrs, doc(hidden))]
 

@@ -67,8 +67,8 @@ fn disk_facts(facts: &DiskFacts) -> Value {
     let (state, image, error) = match &facts.reading {
         None => ("none", None, None),
         Some(ImageReading::Found(image)) => ("found", Some(image), None),
-        // Release 0.1.0 has no state for these. The trash gets its own field, and a lost
-        // name or a pool that cannot hold images is reported as a finding.
+        // `image-missing` means that the pool has no image of this name. The trash gets its own
+        // field, and a lost name or a pool that cannot hold images is reported as a finding.
         Some(
             ImageReading::ImageMissing
             | ImageReading::NameLost(_)

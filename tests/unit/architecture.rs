@@ -295,7 +295,7 @@ fn objection(module: &str, named: &str) -> Option<&'static str> {
         }
         _ if room(named) == "legacy" => {
             let may = is_in(module, &CALLS_LEGACY) || is_in(module, &["legacy", "tools"]);
-            (!may).then_some("which only serves release 0.1.0")
+            (!may).then_some("which only migrates stored data")
         }
         _ => (floor(named) > floor(module)).then_some("which stands above it"),
     }
@@ -570,7 +570,7 @@ fn every_rule_is_broken_by_what_it_is_for() {
             "use crate::tools::undo::plan;",
             "tools::keys names tools::undo::plan, which belongs to another tool",
         ),
-        ("commands", "use crate::legacy;", "commands names legacy, which only serves release"),
+        ("commands", "use crate::legacy;", "commands names legacy, which only migrates stored"),
         ("change", "use crate::report::text;", "change names report::text, which stands above it"),
         (
             "plan::order",

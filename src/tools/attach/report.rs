@@ -105,7 +105,7 @@ impl AttachReport {
     fn json(&self) -> Value {
         let mut value = json!(self);
         value["schema"] = json!(SCHEMA);
-        // Kept for compatibility with the first release, which had only one snippet.
+        // `snippet` is the first of `snippets`, or null if there is none.
         value["snippet"] = json!(self.snippets.first());
         value
     }

@@ -60,8 +60,8 @@ pub fn rechecked_script(
     steps: impl IntoIterator<Item = impl Into<ScriptStep>>,
 ) -> String {
     let steps: Vec<ScriptStep> = steps.into_iter().map(Into::into).collect();
-    // Scripts that an earlier release has printed contain this ID, so it must not change. That is
-    // why the explanations are no part of it.
+    // The ID stands for the commands alone, so that a saved script still runs after an explanation
+    // has been reworded.
     let lines: Vec<&str> = steps.iter().map(|step| step.line.as_str()).collect();
     let guard = recheck(&format!("{source} --dry-run"), &lines.join("\n"));
     let mut output = Vec::new();
