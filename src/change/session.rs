@@ -108,13 +108,17 @@ impl GuestSession {
     /// reads again after an outage that is over.
     pub fn survey_within(&self, limit: Duration) -> Result<Survey> {
         let end = since_boot().saturating_add(limit);
-        let patience = self.policy.settings.connect_timeout;
-        match self.take_survey(None, limit, patience) {
+        match self.survey_once(limit) {
             Err(error) if Outage::is_over(&error) => {
-                self.take_survey(None, end.saturating_sub(since_boot()), patience)
+                self.survey_once(end.saturating_sub(since_boot()))
             }
             result => result,
         }
+    }
+
+    /// The same for a caller that repeats a larger reading after an outage.
+    pub fn survey_once(&self, limit: Duration) -> Result<Survey> {
+        self.take_survey(None, limit, self.policy.settings.connect_timeout)
     }
 
     /// Reads the guest again, but not its images; `None` if its config has changed.

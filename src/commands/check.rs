@@ -57,11 +57,12 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
     }
     let report = match &options.survey {
         Some(file) => of_saved(file)?,
-        None => match guests::vmids(root, &options.guests)?.first() {
-            Some(vmid) => {
+        None => match guests::named(&options.guests)?.first() {
+            Some(guest) => {
                 let report = read_within_deadline(root, options, |time_left| {
-                    refuse_lost_guest(root, *vmid)?;
-                    of_guest(root, &Checker::new(root, despite_mode), *vmid, time_left)
+                    let vmid = guests::find_vmid(root, guest)?;
+                    refuse_lost_guest(root, vmid)?;
+                    of_guest(root, &Checker::new(root, despite_mode), vmid, time_left)
                 })?;
                 if let Some(file) = &options.save_survey {
                     save(file, &report.survey)?;
@@ -272,7 +273,7 @@ fn of_guest(
     let deadline = time_left.unwrap_or(session.policy.settings.check_deadline);
     let end = time::since_boot() + deadline;
     let mut tasks = TasksBeforeSurvey::read(root);
-    let mut report = assess(session.survey_within(deadline)?, &session.policy);
+    let mut report = assess(session.survey_once(deadline)?, &session.policy);
     let end = end.min(time::since_boot() + DEVICE_CLOSE_WAIT);
     while report.findings.iter().any(Finding::is_held_briefly) && time::since_boot() + PAUSE < end {
         std::thread::sleep(PAUSE);
@@ -285,7 +286,7 @@ fn of_guest(
     if let Some(wait) = recheck_in.filter(|wait| *wait < deadline) {
         std::thread::sleep(wait);
         tasks = TasksBeforeSurvey::read(root);
-        report = assess(session.survey_within(deadline)?, &session.policy);
+        report = assess(session.survey_once(deadline)?, &session.policy);
     }
     Ok(checker.judge(report.survey, &tasks, &policy))
 }

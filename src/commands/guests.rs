@@ -3,10 +3,12 @@
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::nearest::nearest;
 use crate::commands::cli::{GuestArguments, GuestName, spoken_vmid};
+use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::rbd::findings::Advice;
 use crate::read::pve::node::{GuestFile, all_guests, find_guest, guests_of_node, node_name};
 use crate::read::pve::{guest, storage};
 use crate::report::layout::listed;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 
@@ -30,13 +32,27 @@ pub fn vmids(root: &Root, guests: &GuestArguments) -> Result<Vec<u32>> {
     if guests.all {
         return Ok(files(root, guests)?.into_iter().map(|guest| guest.vmid).collect());
     }
+    named(guests)?.iter().map(|guest| vmid(root, guest)).collect()
+}
+
+/// Returns the named guests, and fails if there are none.
+pub fn named(guests: &GuestArguments) -> Result<&[GuestName]> {
     if guests.named.is_empty() {
         return Err(ExitCodeError::error(Exit::Usage, "which guest? Give a VMID, or use --all"));
     }
-    guests.named.iter().map(|guest| vmid(root, guest)).collect()
+    Ok(&guests.named)
 }
 
+/// Returns a guest's VMID. If /etc/pve goes during the search for a name, this waits for it.
 pub fn vmid(root: &Root, guest: &GuestName) -> Result<u32> {
+    match guest {
+        GuestName::Vmid(vmid) => Ok(*vmid),
+        GuestName::Name(_) => read_without_outage(root, PMXCFS_WAIT, || find_vmid(root, guest)),
+    }
+}
+
+/// Like [`vmid`], for a caller that wraps a larger reading in [`read_without_outage`].
+pub fn find_vmid(root: &Root, guest: &GuestName) -> Result<u32> {
     let name = match guest {
         GuestName::Vmid(vmid) => return Ok(*vmid),
         GuestName::Name(name) => name,
@@ -64,12 +80,16 @@ pub fn vmid(root: &Root, guest: &GuestName) -> Result<u32> {
     Err(ExitCodeError::error(Exit::Usage, message))
 }
 
-/// Returns the config files of the selected guests, without duplicates.
+/// Returns the config files of the selected guests, without duplicates. This does not notice an
+/// outage of /etc/pve.
 pub fn files(root: &Root, guests: &GuestArguments) -> Result<Vec<GuestFile>> {
     if guests.all {
         return Ok(guests_of_node(root, &node_name(root)?)?);
     }
-    let mut vmids = vmids(root, guests)?;
+    let mut vmids = Vec::new();
+    for guest in named(guests)? {
+        vmids.push(find_vmid(root, guest)?);
+    }
     vmids.sort_unstable();
     vmids.dedup();
     let file = |vmid| find_guest(root, vmid)?.with_context(|| format!("there is no guest {vmid}"));

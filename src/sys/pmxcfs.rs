@@ -17,7 +17,8 @@
 //!    migration, it waits only to find the guest's own script. In its other phases, it never waits.
 //!
 //! So wrap a whole reading in [`read_without_outage`] or an [`OutageCheck`], and do not guard the
-//! single files in it.
+//! single files in it. Only the outermost layer should read again, because it drops whatever an
+//! inner one has read after the outage.
 //!
 //! # How an outage is noticed
 //!
@@ -129,12 +130,31 @@ pub fn read_without_outage<T>(
     if check.end().is_ok() {
         return result;
     }
-    retry_during_outage(wait, || {
-        let check = OutageCheck::begin_if_mounted(root)?;
-        let result = read();
-        check.end()?;
-        result
-    })
+    retry_during_outage(wait, || read_once(root, &mut read))
+}
+
+/// Like [`read_without_outage`], but also waits if /etc/pve is away to begin with. This is for a
+/// run that is already at work.
+pub fn read_when_mounted<T>(
+    root: &Root,
+    wait: Duration,
+    mut read: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    match read_once(root, &mut read) {
+        // The wait begins only now, because the reading may have taken longer than it.
+        Err(error) if error.is::<Outage>() => {
+            retry_during_outage(wait, || read_once(root, &mut read))
+        }
+        result => result,
+    }
+}
+
+/// Returns the result of `read`, or [`Outage`] if /etc/pve was away at any time during the call.
+pub fn read_once<T>(root: &Root, read: impl FnOnce() -> Result<T>) -> Result<T> {
+    let check = OutageCheck::begin_if_mounted(root)?;
+    let result = read();
+    check.end()?;
+    result
 }
 
 /// Repeats `attempt` for up to `wait`, as long as it fails with [`Outage`].
