@@ -253,17 +253,34 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             let due = until_next_survey(&planned);
             let basis = PlanBasis { survey: &survey, findings: &findings, planned: &planned };
             let earlier_changes = check.changes.len();
+            let earlier_rebuilds = self.rebuilds.len();
             let world = self.world;
             let carry_out =
                 || self.carry_out(&due, &RepairFindings(policy), Some(basis), &mut check);
             if world.overlaps_outage(carry_out) {
                 // `rbd` needs ceph.conf and the keyring, so a failure says nothing about the image.
                 check.forget_failures_from(earlier_changes);
+                self.forget_failed_rebuilds_from(earlier_rebuilds);
             }
             // The survey before a change may have found a reason that is worth waiting for.
             if policy.trigger.starts() {
                 let actions = check.changes.clone();
                 last_report = Some(GuestReport { survey, findings, actions });
+            }
+        }
+    }
+
+    /// Forgets the rebuilds from the index `first` on that were not made, because each would count
+    /// as having used up the time for rebuilds. One that has timed out has really done so. It has no
+    /// errno if `rbd` was killed at its limit.
+    fn forget_failed_rebuilds_from(&mut self, first: usize) {
+        for report in self.rebuilds.split_off(first) {
+            let has_timed_out = matches!(
+                report.result,
+                ActionResult::Failed { errno: None | Some(libc::ETIMEDOUT), .. }
+            );
+            if report.done() || has_timed_out {
+                self.rebuilds.push(report);
             }
         }
     }

@@ -1,7 +1,9 @@
 //! What the loop does if /etc/pve goes away.
 
 use super::*;
+use crate::base::reading::Reading;
 use crate::diagnose::start_verdict::Verdict;
+use crate::facts::ceph::image::Flags;
 use crate::rbd::findings::Code;
 use crate::tests::values::{KERNEL, fence, map};
 use anyhow::anyhow;
@@ -205,6 +207,24 @@ fn a_change_that_has_failed_during_an_outage_is_made_again_and_any_other_is_not(
         world.count(Call::Change)
     };
     assert_eq!([changes(0), changes(1)], [1, 2]);
+}
+
+#[test]
+fn a_rebuild_that_has_failed_during_an_outage_is_made_again_unless_it_has_used_up_its_time() {
+    let rebuilds = |result: ActionResult| {
+        let mut survey = sample_survey();
+        image(&mut survey, LIBRBD).flags =
+            Reading::Known(Flags { object_map_invalid: true, fast_diff_invalid: true });
+        let world = Scripted { result, ..Scripted::always(survey) };
+        world.outages.set(1);
+        world.repair(&before_start());
+        world.count(Call::Change)
+    };
+    let failed = |errno| ActionResult::Failed { errno, message: String::new() };
+    assert_eq!(rebuilds(failed(Some(libc::ENOENT))), 2);
+    assert_eq!(rebuilds(ActionResult::withheld("the survey before it has failed")), 2);
+    assert_eq!(rebuilds(failed(Some(libc::ETIMEDOUT))), 1);
+    assert_eq!(rebuilds(failed(None)), 1);
 }
 
 #[test]
