@@ -18,7 +18,7 @@ pub fn lock(root: &Root) -> Result<ClusterLock> {
     let lock = ClusterLock::take(root, LOCK).with_context(|| format!("cannot lock {CONF}"))?;
     lock.ok_or_else(|| {
         let why = format!(
-            "nothing was changed: another task has locked {CONF} ({LOCKS}/{LOCK}); try again later"
+            "another task has locked {CONF} ({LOCKS}/{LOCK}), so it stays as it is; try again later"
         );
         ExitCodeError::error(Exit::Busy, why)
     })

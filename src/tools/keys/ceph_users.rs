@@ -279,6 +279,17 @@ struct WithKeys {
     pending_key: Option<String>,
 }
 
+/// Returns `None` if there is no such user. This takes an open connection, because connecting fails
+/// with ENOENT too if ceph.conf or the keyring is missing.
+fn ask_for_keys(cluster: &Cluster, user: &str) -> Result<Option<WithKeys>, Failure> {
+    let command = json!({ "prefix": "auth get", "entity": format!("client.{user}") });
+    match request::<[WithKeys; 1]>(cluster, command) {
+        Ok([keys]) => Ok(Some(keys)),
+        Err(failure) if failure.errno == Some(ENOENT) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
 /// The keys of users, by name; `None` for a user that does not exist.
 pub fn read_fingerprints(
     administrator: &Connection,
@@ -287,15 +298,11 @@ pub fn read_fingerprints(
 ) -> Reading<BTreeMap<String, Option<Fingerprints>>> {
     let connection = administrator.clone();
     let of = |session: &Cluster, user: String| {
-        let command = json!({ "prefix": "auth get", "entity": format!("client.{user}") });
-        let keys = match request::<[WithKeys; 1]>(session, command) {
-            Ok([WithKeys { key, pending_key }]) => Some(Fingerprints {
+        let keys =
+            ask_for_keys(session, &user)?.map(|WithKeys { key, pending_key }| Fingerprints {
                 current: fingerprint(&key),
                 pending: pending_key.filter(|key| !key.is_empty()).map(|key| fingerprint(&key)),
-            }),
-            Err(failure) if failure.errno == Some(ENOENT) => None,
-            Err(failure) => return Err(failure),
-        };
+            });
         Ok((user, keys))
     };
     let work = move |_: &StillWanted| {
@@ -312,23 +319,12 @@ pub fn key_of(
     user: &str,
     limit: Duration,
 ) -> Result<Option<Secret>, Failure> {
-    let command = json!({ "prefix": "auth get", "entity": format!("client.{user}") });
-    match ask_for_key(administrator, command, limit) {
-        Err(failure) if failure.errno == Some(ENOENT) => Ok(None),
-        answer => answer.map(Some),
-    }
-}
-
-fn ask_for_key(
-    administrator: &Connection,
-    command: Value,
-    limit: Duration,
-) -> Result<Secret, Failure> {
     let late = Failure::late(format!("ask {}", describe_connection(administrator)));
     let connection = administrator.clone();
+    let user = user.to_owned();
     deadline::answer(limit * CALLS, late, move |_| {
-        let [WithKeys { key, .. }] = request(&*open_own(&connection, limit)?, command)?;
-        Ok(Secret(key))
+        let keys = ask_for_keys(&*open_own(&connection, limit)?, &user)?;
+        Ok(keys.map(|keys| Secret(keys.key)))
     })
 }
 

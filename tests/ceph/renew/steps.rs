@@ -1,6 +1,6 @@
 //! What keeps a step of `keys` from leaving a storage or its VMs without a working key.
 
-use super::{guest, node, run, starts, user};
+use super::{guest, node, run, starts, user, with_pve};
 use crate::common::node::{Node, new_vmid};
 use crate::common::{HANG, Lab, executable, unique, wait_until};
 use crate::moments::set_quorum;
@@ -12,11 +12,16 @@ use rbd_preflight::sys::root::Root;
 use rbd_preflight::tools::keys::change::storage::KeyStorage;
 use rbd_preflight::tools::keys::change::{change_keys, may_put_away};
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Stdio;
 use std::time::Duration;
 
 const OWN: &str = "/etc/pve/priv/ceph/shop.keyring";
 const COPY: &str = "/etc/pve/priv/ceph.client.vms.keyring";
 const ADMIN: &str = "/etc/pve/priv/ceph.client.admin.keyring";
+const JOURNAL: &str = "/var/lib/rbd-preflight/journal.jsonl";
 const RENEW: [&str; 4] = ["keys", "renew", "shop", "--yes"];
 
 fn node_on(lab: Lab) -> Node {
@@ -94,7 +99,7 @@ fn ceph_conf_is_not_written_by_a_node_that_lost_its_quorum_while_it_waited() {
     let task = ceph_conf::lock(&Root::new(node.path("/"))).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| assert_conf_stays(&node, HANG, "no quorum"));
-        let journal = node.path("/var/lib/rbd-preflight/journal.jsonl");
+        let journal = node.path(JOURNAL);
         wait_until("the step has begun", HANG, || journal.exists());
         set_quorum(&node, false);
         drop(task);
@@ -222,4 +227,69 @@ fn the_undo_of_an_interrupted_renewal_does_not_take_the_storages_working_key() {
     assert_eq!(run(&node, &RENEW).code, 0);
     let ran = run(&node, &["undo", interrupted["run"].as_str().unwrap(), "--yes"]);
     assert!(ran.stdout.contains("nothing to undo") && starts(&node, 101), "{ran:?}");
+}
+
+/// Runs a renewal, and calls `between` after its first step. Returns the exit code, and the output
+/// followed by the run's records in the journal.
+fn renew_and(node: &Node, between: impl FnOnce()) -> (i32, String) {
+    // The socket is full, so the run stops when it prints that its first step is done.
+    let (mut stdout, mut reader) = UnixStream::pair().unwrap();
+    stdout.set_nonblocking(true).unwrap();
+    while stdout.write(b" ").is_ok() {}
+    stdout.set_nonblocking(false).unwrap();
+    let earlier = node.journal().len();
+    let mut renewal = with_pve(node, &RENEW)
+        .stdout(OwnedFd::from(stdout))
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    wait_until("the first step to be done", HANG, || {
+        let journal = fs::read_to_string(node.path(JOURNAL)).unwrap_or_default();
+        journal.matches('\n').count() == earlier + 2 || renewal.try_wait().unwrap().is_some()
+    });
+    between();
+    let mut said = String::new();
+    reader.read_to_string(&mut said).unwrap();
+    let output = renewal.wait_with_output().unwrap();
+    said += &String::from_utf8(output.stderr).unwrap();
+    said.extend(node.journal()[earlier..].iter().map(|record| format!("{record}\n")));
+    assert!(said.trim_start().starts_with("done: create the user"), "{said}");
+    (output.status.code().unwrap(), said.trim_start().to_owned())
+}
+
+#[test]
+fn a_renewal_that_is_disturbed_between_two_steps_says_what_is_true() {
+    let node = node_on(Lab::own(&[]));
+    let rename = |from, to| fs::rename(node.path(from), node.path(to)).unwrap();
+    let mut faults = Vec::new();
+    let mut expect = |code: i32, words: &str, (actual, said): (i32, String)| {
+        let is_false = said.contains("no longer exists") || said.contains("nothing was changed");
+        if actual != code || !said.contains(words) || is_false {
+            faults.push(format!("expected {code} and `{words}`, but got {actual}:\n{said}"));
+        }
+    };
+
+    expect(1, "ceph.conf", renew_and(&node, || rename(CONF, "/ceph.conf")));
+    rename("/ceph.conf", CONF);
+
+    expect(4, "no quorum", renew_and(&node, || set_quorum(&node, false)));
+    set_quorum(&node, true);
+
+    // pmxcfs restarts during the last step.
+    let pvesm = "#!/bin/sh\necho '\"starttime\": 101,' >\"$RBD_PREFLIGHT_ROOT/etc/pve/.version\"\n";
+    executable(&node.path("/bin/pvesm"), pvesm);
+    expect(1, "the step was interrupted: pmxcfs", renew_and(&node, || ()));
+    fs::remove_file(node.path("/bin/pvesm")).unwrap();
+
+    let after_outage = std::thread::scope(|scope| {
+        renew_and(&node, || {
+            rename("/etc/pve", "/etc/pve.away");
+            scope.spawn(|| {
+                std::thread::sleep(Duration::from_secs(2));
+                rename("/etc/pve.away", "/etc/pve");
+            });
+        })
+    });
+    expect(0, "done: let shop connect as client.pve-shop\n", after_outage);
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
 }

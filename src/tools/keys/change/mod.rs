@@ -8,18 +8,20 @@ use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::change::ceph_conf;
 use crate::change::permitted::{back_up_keyring, run_command, write_config};
-use crate::change::quorum::has_quorum;
+use crate::change::quorum::{has_quorum_for_step, refuse, refuse_step};
 use crate::change::steps::key_step::KeyStep;
 use crate::diagnose::external_cluster::ClusterRoute;
 use crate::facts::ceph::conf::{settings, with_setting};
 use crate::facts::ceph::keyring::{ADMIN, has_same_key, holders};
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::RunId;
+use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::journal::permit::{ChangeGuard, Permit, Request};
 use crate::journal::run_lock::RunLock;
 use crate::journal::{Intent, Journal};
 use crate::read::ceph::qemu_keyring::{self, is_accepted};
 use crate::sys::limited_read::{read_config, read_config_text};
+use crate::sys::pmxcfs::{OutageCheck, read_when_mounted};
 use crate::tools::keys::ceph_users::{Secret, key_of};
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::plan::with_key;
@@ -53,14 +55,22 @@ pub fn change_keys(
         is_owed: false,
     };
     request.make(
-        |step| judge(storage, step, is_undo),
-        |permit| make_step(&permit, storage, administrator),
+        |step| read_when_mounted(storage.root, PMXCFS_WAIT, || judge(storage, step, is_undo)),
+        |permit| {
+            let check = OutageCheck::begin(storage.root);
+            let result = make_step(&permit, storage, administrator);
+            if result.is_err() {
+                // Its own error would blame Ceph or a file that only seemed to be missing.
+                check.end().context("the step was interrupted")?;
+            }
+            result
+        },
     )
 }
 
 /// Whether a step can still be made.
 fn judge(storage: &KeyStorage<'_>, step: &KeyStep, is_undo: bool) -> Result<()> {
-    has_quorum(storage.root)?;
+    has_quorum_for_step(storage.root)?;
     match step {
         KeyStep::MoveCopy { user, file, .. } => {
             let can_go = may_put_away(storage, user, file, false);
@@ -70,7 +80,11 @@ fn judge(storage: &KeyStorage<'_>, step: &KeyStep, is_undo: bool) -> Result<()> 
             let user = user.as_deref().unwrap_or(ADMIN);
             storage.try_out(user, is_undo).context("the storage keeps its present user")?;
         }
-        KeyStep::AddKey { user, file, .. } => readers::refuse_if_shared(storage, user, file)?,
+        KeyStep::AddKey { user, file, .. } => {
+            if let Some(why) = readers::why_shared(storage, user, file)? {
+                return refuse_step(why);
+            }
+        }
         KeyStep::CreateUser { .. } | KeyStep::LeadQemu { .. } => {}
     }
     Ok(())
@@ -135,7 +149,9 @@ pub fn plan_key(
     from: Option<String>,
 ) -> Result<KeyStep> {
     // `judge` checks this again, right before the step.
-    readers::refuse_if_shared(storage, user, file)?;
+    if let Some(why) = readers::why_shared(storage, user, file)? {
+        return refuse(why);
+    }
     // An interrupted renewal has already added the same key.
     let is_repeated = || {
         from.is_none()
@@ -201,7 +217,7 @@ fn lead_qemu(
 ) -> Result<()> {
     // Taken last, because a cluster lock outlives a killed run by two minutes.
     let _lock = ceph_conf::lock(storage.root)?;
-    has_quorum(storage.root)?;
+    has_quorum_for_step(storage.root)?;
     let old = read_config_text(conf).with_context(|| format!("cannot read {}", conf.display()))?;
     let new = with_setting(&old, &format!("client.{user}"), "keyring", keyring);
     let mut trial =

@@ -1,7 +1,6 @@
 //! Finds what else reads a keyring, before a key in it is written or the file is moved.
 
 use crate::change::ceph_conf::CONF;
-use crate::change::quorum::refuse;
 use crate::facts::ceph::conf::{effective_setting, settings};
 use crate::facts::ceph::keyring::has_same_key;
 use crate::facts::pve::connection::Connection;
@@ -145,11 +144,12 @@ pub fn may_be_read(
     false
 }
 
-/// Refuses to write the user's key into a file in which something else looks for another key.
-pub fn refuse_if_shared(storage: &KeyStorage<'_>, user: &str, file: &str) -> Result<()> {
+/// Returns why the user's key must not be written into a file, if something else looks for another
+/// key there.
+pub fn why_shared(storage: &KeyStorage<'_>, user: &str, file: &str) -> Result<Option<String>> {
     let mut all = readers(storage, user)?.into_iter();
     let Some(reader) = all.find(|reader| reader.is_affected_by(storage, user, file)) else {
-        return Ok(());
+        return Ok(None);
     };
     let Connection { conf, user, keyring, .. } = reader.connection;
     let (who, conf, keyring) = match reader.storage {
@@ -160,5 +160,5 @@ pub fn refuse_if_shared(storage: &KeyStorage<'_>, user: &str, file: &str) -> Res
         None => ("Ceph's programs".into(), conf.unwrap_or_default(), "ANOTHER_FILE".into()),
     };
     let advice = Advice::SeparateKeyring { keyring, user, conf }.text();
-    refuse(format!("{who} may look in {file} for the key of another cluster or user. {advice}"))
+    Ok(Some(format!("{who} may look in {file} for the key of another cluster or user. {advice}")))
 }

@@ -7,10 +7,12 @@ use crate::diagnose::external_cluster::ClusterRoute;
 use crate::facts::ceph::conf::settings;
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::RunId;
+use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::journal::{Intent, new_run_id};
 use crate::rbd::findings::guard::own_script;
 use crate::report::json::printed;
 use crate::sys::limited_read::read_config_text;
+use crate::sys::pmxcfs::read_when_mounted;
 use crate::tools::keys::ceph_users::fingerprint;
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::change::{change_keys, new_key};
@@ -59,7 +61,7 @@ impl PlannedKeySteps<'_> {
         for step in &self.steps {
             let intent = Intent {
                 action: serde_json::to_value(step)?,
-                before: self.before(step)?,
+                before: read_when_mounted(self.storage.root, PMXCFS_WAIT, || self.before(step))?,
                 command: Some(command(step)),
                 undoes: self.undoes.cloned(),
                 ..Intent::default()
