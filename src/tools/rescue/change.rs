@@ -4,10 +4,10 @@
 //! [`crate::plan::rescue`] plans the steps. The guest stays paused until every disk has its
 //! new client. QEMU then retries the failed requests, so the guest never sees an error. The
 //! progress of a killed run is visible in QEMU and the kernel, and the next run continues from
-//! there.
+//! there. So does this run, after a step that has failed during an outage of /etc/pve.
 
 use crate::base::exit::{Exit, ExitCodeError};
-use crate::base::reading::Failure;
+use crate::base::reading::{Failure, error_text};
 use crate::change::guest_lock::{GuestLock, WorkLength};
 use crate::change::invalidate_map::invalidate_map;
 use crate::change::permitted::{RbdRunner, ResumeGuest};
@@ -35,7 +35,7 @@ use crate::read::pve::qemu_block_graph::read_block_graph;
 use crate::read::pve::qmp::{ByQemu, Qmp, Question};
 use crate::read::pve::qmp_answers::{JobInfo, StatusInfo};
 use crate::read::qemu_headers::read_headers;
-use crate::sys::pmxcfs::retry_during_outage;
+use crate::sys::pmxcfs::{OutageCheck, read_once, read_when_mounted};
 use crate::sys::retry::until;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
@@ -73,13 +73,14 @@ pub struct RescueScene {
 }
 
 impl RescueScene {
-    /// Reads the guest, its images and its QEMU.
+    /// Reads the guest, its images and its QEMU. It waits for /etc/pve, and then reads them all.
     ///
     /// # Errors
     /// The guest's config or the journal cannot be read, or QEMU does not answer.
     pub fn take(session: &GuestSession) -> Result<Self> {
-        let survey = session.survey_within(session.policy.settings.check_deadline)?;
-        Self::of(session, survey)
+        read_when_mounted(&session.root, PMXCFS_WAIT, || {
+            Self::of(session, session.survey_once(session.policy.settings.check_deadline)?)
+        })
     }
 
     /// Reads the state after a step. `next` is the step that was planned to follow it.
@@ -97,7 +98,7 @@ impl RescueScene {
         let by_ceph =
             !matches!(step, RescueStep::Swap(_) | RescueStep::Resume | RescueStep::Unmap(_));
         let mut scene = if by_ceph || matches!(next, Some(RescueStep::Resume)) {
-            retry_during_outage(PMXCFS_WAIT, || Self::take(session))?
+            Self::take(session)?
         } else {
             self.again(session)?
         };
@@ -110,15 +111,15 @@ impl RescueScene {
 
     /// Rereads the node and QEMU, but keeps the earlier results from Ceph.
     fn again(self, session: &GuestSession) -> Result<Self> {
-        let survey = match session.resurvey_node(&self.survey) {
+        let result = read_once(&session.root, || {
+            let survey = session.resurvey_node(&self.survey)?;
+            Self::of(session, survey.context("the guest's config has changed in the meantime")?)
+        });
+        let mut scene = match result {
             // Those results would be too old after a wait for /etc/pve.
-            Err(error) if error.is::<Outage>() => {
-                let limit = session.policy.settings.check_deadline;
-                retry_during_outage(PMXCFS_WAIT, || session.survey_within(limit))?
-            }
-            result => result?.context("the guest's config has changed in the meantime")?,
+            Err(error) if error.is::<Outage>() => Self::take(session)?,
+            result => result?,
         };
-        let mut scene = Self::of(session, survey)?;
         // QEMU names the files of its unused nodes only while the VM is paused.
         for node in scene.machine.unused.iter_mut().filter(|node| node.file.is_none()) {
             let before = self.machine.unused.iter().find(|before| before.name == node.name);
@@ -208,7 +209,7 @@ pub fn rescue(
     })?;
     let work = RescueRun { session, id: new_run_id(), images, _guest: guest, tell };
     let mut scene = RescueScene::take(session)?;
-    let mut finished_steps: Vec<RescueStep> = Vec::new();
+    let mut tried_steps: Vec<RescueStep> = Vec::new();
     loop {
         let left = match scene.steps(session) {
             Ok(left) if left.iter().all(may) => left,
@@ -223,11 +224,19 @@ pub fn rescue(
             Err(refusal) => return Ok(RescueOutcome::Refused(refusal)),
         };
         let Some(step) = left.first() else { return Ok(RescueOutcome::Done) };
-        if finished_steps.iter().filter(|other| *other == step).count() >= TRIES {
+        if tried_steps.iter().filter(|other| *other == step).count() >= TRIES {
             bail!("{}: tried {TRIES} times without effect", step.describe());
         }
+        tried_steps.push(step.clone());
+        let check = OutageCheck::begin(root);
         match (step, work.make(step, &scene)) {
             (RescueStep::Invalidate(map), Ok(())) => scene.invalidated.push(map.key.clone()),
+            // Both this tool and QEMU need ceph.conf and the keyring to open an image.
+            (_, Err(error)) if check.end().is_err() => {
+                tell(&format!("{error}; trying again, because /etc/pve was away"));
+                scene = RescueScene::take(session)?;
+                continue;
+            }
             (RescueStep::Invalidate(map), Err(error)) => {
                 return Ok(RescueOutcome::Refused(RescueRefusal {
                     disk: Some(map.key.clone()),
@@ -241,7 +250,6 @@ pub fn rescue(
             // The next reading would also show that the step is still to be made.
             (_, made) => made?,
         }
-        finished_steps.push(step.clone());
         scene = scene.after(session, step, left.get(1))?;
     }
 }
@@ -567,8 +575,12 @@ impl RescueRun<'_> {
     /// An option of a disk in the guest's config.
     fn option(&self, key: &str, option: &str) -> Result<Option<String>, Failure> {
         let root = &self.session.root;
+        let config = read_once(root, || {
+            let file = find_guest(root, self.session.guest.vmid)?;
+            Ok(file.map(|file| file.read(root)).transpose()?)
+        });
         let config =
-            find_guest(root, self.session.guest.vmid)?.map(|file| file.read(root)).transpose()?;
+            config.map_err(|error| Failure::new("read the guest's config", error_text(&error)))?;
         Ok(config.and_then(|config| drive_option(&config, key, option)))
     }
 

@@ -5,10 +5,14 @@ use crate::common::guest::USUAL;
 use rbd_preflight::change::session::GuestSession;
 use rbd_preflight::facts::run_id::LockHolder;
 use rbd_preflight::journal::run_lock::{LockName, RunLock};
+use rbd_preflight::plan::rescue::RescueStep;
 use rbd_preflight::sys::root::Root;
 use rbd_preflight::tools::rescue::change::{RescueOutcome, RescueScene, rescue};
 use rbd_preflight::tools::rescue::command::resume;
+use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
 use std::fs::rename;
+use std::mem::discriminant;
 use std::thread::Scope;
 use std::time::Duration;
 
@@ -71,6 +75,34 @@ fn a_rescue_is_finished_although_etc_pve_goes_after_each_step() {
         rescue(&session, &scene.survey, &|_| true, &|_| begin_outage(scope, &guest))
     });
     assert!(matches!(outcome.unwrap(), RescueOutcome::Done));
+    guest.writes_on();
+    guest.assert_whole();
+}
+
+/// `may` is asked after each reading, just before the step that rests on it.
+#[test]
+fn a_step_that_has_failed_for_lack_of_etc_pve_is_planned_again() {
+    let (guest, session, scene) = fenced_guest();
+    let interrupted = RefCell::new(HashSet::new());
+    let is_first_of_plan = Cell::new(true);
+    let lines = RefCell::new(String::new());
+    let outcome = std::thread::scope(|scope| {
+        let may = |step: &RescueStep| {
+            let is_next = is_first_of_plan.replace(false);
+            if is_next && interrupted.borrow_mut().insert(discriminant(step)) {
+                begin_outage(scope, &guest);
+            }
+            true
+        };
+        let tell = |line: &str| {
+            is_first_of_plan.set(true);
+            lines.borrow_mut().push_str(line);
+        };
+        rescue(&session, &scene.survey, &may, &tell)
+    });
+    let lines = lines.take();
+    assert!(matches!(outcome.unwrap(), RescueOutcome::Done), "{lines}");
+    assert!(lines.contains("trying again, because /etc/pve was away"), "{lines}");
     guest.writes_on();
     guest.assert_whole();
 }

@@ -85,6 +85,8 @@ fn an_image_that_the_rescue_has_not_locked_is_left_alone() {
 }
 
 const CONFIG: &str = "/etc/pve/nodes/pve1/qemu-server/516.conf";
+/// /etc/pve counts as away while this file cannot be read.
+const VERSION_FILE: &str = "/etc/pve/.version";
 
 /// VM 516, which runs with a krbd disk. Its cluster cannot be read.
 struct Vm {
@@ -210,6 +212,31 @@ fn no_guest_is_resumed_and_no_lock_is_taken_on_an_old_reading_of_ceph() {
     assert!(keeps_old_reading(&swap, &swap));
     assert!(!keeps_old_reading(&swap, &RescueStep::Resume));
     assert!(!keeps_old_reading(&invalidation(), &RescueStep::Reopen(reopen())));
+}
+
+#[test]
+fn no_step_rests_on_a_reading_of_ceph_from_before_a_wait_for_etc_pve() {
+    let vm = Vm::new();
+    let scene = vm.scene().unwrap();
+    make_unreadable(&vm.root, VERSION_FILE);
+    let swap = RescueStep::Swap(swap());
+    let scene = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(Duration::from_secs(2));
+            std::fs::rename(vm.root.path(VERSION_FILE), vm.root.path("/crashed")).unwrap();
+        });
+        scene.after(&vm.session, &swap, Some(&swap)).unwrap()
+    });
+    assert!(scene.survey.disks[0].facts().is_none());
+}
+
+/// The guest would go on, and its discards would free no space until its next start.
+#[test]
+fn a_disk_does_not_lose_its_options_to_an_outage_of_etc_pve() {
+    let vm = Vm::new();
+    std::fs::remove_file(vm.root.path(CONFIG)).unwrap();
+    make_unreadable(&vm.root, VERSION_FILE);
+    assert!(vm.swap().is_err() && vm.qemu.received("drive-mirror").is_empty());
 }
 
 #[test]
