@@ -133,7 +133,7 @@ mod tests {
     use super::*;
     use crate::rbd::findings::Code;
     use crate::settings::{GuestSettings, Mode, OnError};
-    use crate::testing::tree;
+    use crate::testing::{make_unreadable, tree};
 
     const NODE: &str = "node.yaml";
     const NO_STORAGE: [&str; 0] = [];
@@ -182,6 +182,20 @@ mod tests {
         std::fs::remove_dir(root.path(NODE_FILE)).unwrap();
         std::os::unix::fs::symlink("config.yaml", root.path(NODE_FILE)).unwrap();
         assert!(load_settings(&root).unwrap_err().to_string().contains(NODE_FILE));
+    }
+
+    #[test]
+    fn mode_off_is_not_missed_while_etc_pve_is_away() {
+        let (_dir, root) =
+            tree(&[(CLUSTER_FILE, "mode: off"), ("/var/lib/pve-cluster/config.db", "")]);
+        std::fs::create_dir(root.path("/etc/pve/nodes")).unwrap();
+        load_settings(&root).unwrap();
+        // After a crash, the kernel's cache may still show /etc/pve/nodes.
+        std::fs::remove_file(root.path(CLUSTER_FILE)).unwrap();
+        make_unreadable(&root, "/etc/pve/.version");
+        let (settings, error) = load_readable_settings(&root);
+        assert_eq!(settings.for_guest(516, NO_STORAGE).mode, Mode::Off);
+        assert!(error.unwrap().is::<Outage>());
     }
 
     /// While a file is not valid, its last valid version holds, and nothing is changed.

@@ -1,6 +1,7 @@
 //! Outages of /etc/pve at every moment of a run. `src/sys/pmxcfs.rs` has the rule that they test.
 //! Each scenario returns the faults that its sweep has found.
 
+mod commands;
 mod hook;
 mod others;
 mod pmxcfs;

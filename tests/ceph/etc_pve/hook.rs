@@ -14,7 +14,7 @@ const CHECKED: &str = " checked, continuing with the start";
 const OUT_OF_TIME: [Code; 3] =
     [Code::ClusterNotAsked, Code::ClusterUnreachable, Code::ImageUnreadable];
 
-fn guest() -> (Node, u32, String) {
+pub fn guest() -> (Node, u32, String) {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
     node.write("/etc/rbd-preflight/config.yaml", SETTINGS);
     (node, vmid, spec)
@@ -27,7 +27,7 @@ fn set_mode_report(node: &Node, vmid: u32) {
     node.check(vmid);
 }
 
-fn pre_start(node: &Node, vmid: u32) -> Ran {
+pub fn pre_start(node: &Node, vmid: u32) -> Ran {
     node.run(["hook", &vmid.to_string(), "pre-start"])
 }
 

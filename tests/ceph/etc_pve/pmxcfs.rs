@@ -42,10 +42,18 @@ pub enum End {
     Crash,
 }
 
+/// The first request that fails. The numbers count from 1.
+#[derive(Debug, Clone, Copy)]
+pub enum Moment {
+    Access(usize),
+    /// Counts only the opens of files that have this text in their path. Their number does not
+    /// depend on the kernel's cache.
+    Open(&'static str, usize),
+}
+
 #[derive(Debug, Clone, Copy)]
 pub struct Outage {
-    /// The first access that fails, counted from 1.
-    pub at_access: usize,
+    pub at: Moment,
     pub end: End,
     /// With zero, only that access fails. A process that is kept waiting sees an outage that way.
     pub lasts: Duration,
@@ -55,9 +63,18 @@ pub struct Outage {
 pub struct Progress {
     /// The files of the accesses so far. The list ends with the access at which the outage began.
     pub accesses: Vec<PathBuf>,
+    /// The files that were opened, also after the outage.
+    opens: Vec<PathBuf>,
     pub has_gone: bool,
     pub is_back: bool,
     is_dropped: bool,
+}
+
+impl Progress {
+    /// Counts the opens of files that have this text in their path.
+    pub fn count_opens(&self, part: &str) -> usize {
+        self.opens.iter().filter(|file| file.to_string_lossy().contains(part)).count()
+    }
 }
 
 pub struct Pmxcfs {
@@ -198,11 +215,17 @@ impl Server {
     /// Returns the outage if it begins with this request.
     fn count_access(&self, request: &Request<'_>) -> Option<Outage> {
         let mut progress = self.progress.lock().unwrap();
+        if request.opcode == OPEN {
+            progress.opens.push(request.file.clone());
+        }
         if progress.has_gone || !request.is_access() {
             return None;
         }
         progress.accesses.push(request.file.clone());
-        let outage = self.outage.filter(|outage| outage.at_access == progress.accesses.len())?;
+        let outage = self.outage.filter(|outage| match outage.at {
+            Moment::Access(number) => number == progress.accesses.len(),
+            Moment::Open(part, number) => number == progress.count_opens(part),
+        })?;
         progress.has_gone = true;
         Some(outage)
     }

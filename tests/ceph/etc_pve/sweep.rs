@@ -1,21 +1,21 @@
 //! Plays a run again and again, and takes /etc/pve away at each of its accesses in turn.
 
-use super::pmxcfs::{End, Outage, Pmxcfs, Progress};
+use super::pmxcfs::{End, Moment, Outage, Pmxcfs, Progress};
 use crate::common::node::Node;
 use crate::common::succeed;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::thread::{Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 /// The outage outlasts a survey, but not the kernel's cache.
-const BRIEF: Duration = Duration::from_millis(700);
+pub const BRIEF: Duration = Duration::from_millis(700);
 /// The outage outlasts the hook's wait of 15 s.
-const LONG: Duration = Duration::from_secs(17);
+pub const LONG: Duration = Duration::from_secs(17);
 /// How many accesses a sample tries.
 const SAMPLE_SIZE: usize = 6;
 /// If a run looks for this file in /etc/pve, only the accesses between the first and the last time
@@ -30,6 +30,10 @@ pub enum Extent {
     Sample,
     /// Only a long outage, which begins with the first access to this file.
     LongFrom(&'static str),
+    /// A stop and a crash of this length, at the first open of a file with this text in its path.
+    FirstOpen(&'static str, Duration),
+    /// A brief outage at each open of such a file.
+    EachOpen(&'static str),
 }
 
 /// What was wrong with a run, and what it has printed.
@@ -91,8 +95,8 @@ pub fn sweep(name: &str, node: &Node, extent: Extent, width: usize, run: &Run<'_
     if let Err(Fault { what, output }) = &play_all(&calm, 1, run)[0] {
         panic!("{name}, without an outage: {what}\n{output}");
     }
-    let accesses = calm[0].progress.lock().unwrap().accesses.clone();
-    let trials = Vec::from_iter(outages(extent, &accesses).into_iter().map(Some).map(new_trial));
+    let usual = calm[0].progress.lock().unwrap().clone();
+    let trials = Vec::from_iter(outages(extent, &usual).into_iter().map(Some).map(new_trial));
     let results = play_all(&trials, width, run);
 
     let mut played = 0;
@@ -110,7 +114,7 @@ pub fn sweep(name: &str, node: &Node, extent: Extent, width: usize, run: &Run<'_
     // The test runner shows lines with this indentation.
     println!("    {name}: {played} outages, {wrong} wrong ({seconds} s)");
     // The kernel's cache spares a fast run some accesses, so it may end before its outage.
-    assert!(2 * played >= trials.len(), "{name}: most runs had no outage");
+    assert!(played > 0 && 2 * played >= trials.len(), "{name}: most runs had no outage");
     let describe = |(what, runs): (&str, Vec<String>)| {
         println!("      {}: {what}", runs.len());
         format!("{name}: {what}, for example at {}", runs[0])
@@ -119,7 +123,8 @@ pub fn sweep(name: &str, node: &Node, extent: Extent, width: usize, run: &Run<'_
 }
 
 /// Returns the outages to play. Stops and crashes take turns.
-fn outages(extent: Extent, accesses: &[PathBuf]) -> Vec<Outage> {
+fn outages(extent: Extent, usual: &Progress) -> Vec<Outage> {
+    let accesses = &usual.accesses;
     let numbers_of = |file: &str| {
         let numbered = (1..).zip(accesses).filter(|(_, access)| *access == Path::new(file));
         Vec::from_iter(numbered.map(|(number, _)| number))
@@ -132,19 +137,28 @@ fn outages(extent: Extent, accesses: &[PathBuf]) -> Vec<Outage> {
     match extent {
         Extent::Whole => {
             for access in swept {
-                moments.extend([Duration::ZERO, BRIEF, LONG].map(|lasts| (access, lasts)));
+                moments.extend(
+                    [Duration::ZERO, BRIEF, LONG].map(|lasts| (Moment::Access(access), lasts)),
+                );
             }
         }
         Extent::Sample => {
             for number in 0..SAMPLE_SIZE {
                 let lasts = if number % 3 == 0 { Duration::ZERO } else { BRIEF };
-                moments.push((swept.start + (number + 1) * swept.len() / (SAMPLE_SIZE + 1), lasts));
+                let access = swept.start + (number + 1) * swept.len() / (SAMPLE_SIZE + 1);
+                moments.push((Moment::Access(access), lasts));
             }
         }
-        Extent::LongFrom(file) => moments.extend([(numbers_of(file)[0], LONG); 2]),
+        Extent::LongFrom(file) => moments.extend([(Moment::Access(numbers_of(file)[0]), LONG); 2]),
+        Extent::FirstOpen(part, lasts) => moments.extend([(Moment::Open(part, 1), lasts); 2]),
+        Extent::EachOpen(part) => {
+            for number in 1..=usual.count_opens(part) {
+                moments.push((Moment::Open(part, number), BRIEF));
+            }
+        }
     }
     let ends = [End::Stop, End::Crash].into_iter().cycle();
-    let outage = |((at_access, lasts), end)| Outage { at_access, end, lasts };
+    let outage = |((at, lasts), end)| Outage { at, end, lasts };
     moments.into_iter().zip(ends).map(outage).collect()
 }
 

@@ -127,6 +127,17 @@ fn a_guest_that_is_taken_out_of_ha_is_not_started_directly() {
     assert_eq!((ran.code, summary(&ran.stdout)), (3, vec![why]));
 }
 
+/// Each try repairs the disks before it asks for the start, and may reset their features.
+#[test]
+fn no_further_try_begins_after_a_request_was_withdrawn() {
+    let (node, vmid) = with_slow_ha();
+    let ran = start_and(&node, vmid, "--yes --deadline 120 --json", || {
+        give_to_ha(&node, vmid, "stopped");
+    });
+    let report: Value = serde_json::from_str(&ran.stdout).unwrap();
+    assert_eq!((ran.code, report["tries"].as_array().unwrap().len()), (3, 1), "{ran:?}");
+}
+
 /// HA shuts the guest down as soon as that start has ended.
 #[test]
 fn a_start_that_is_under_way_does_not_outweigh_a_stop() {
