@@ -147,7 +147,7 @@ fn still_says(file: &Path, old: &str) -> Result<()> {
     if read_config(file)? == old.as_bytes() {
         return Ok(());
     }
-    Err(Error::other("somebody has just changed it; nothing was changed"))
+    Err(Error::other("somebody has just changed it, so it stays as it is"))
 }
 
 fn copy_mode(from: &Path, to: &File) -> Result<()> {
