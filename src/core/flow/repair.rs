@@ -271,8 +271,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     }
 
     /// Forgets the rebuilds from the index `first` on that were not made, because each would count
-    /// as having used up the time for rebuilds. One that has timed out has really done so. It has no
-    /// errno if `rbd` was killed at its limit.
+    /// as having used up the time for rebuilds. One that has timed out has really done so. It has
+    /// no errno if `rbd` was killed at its limit.
     fn forget_failed_rebuilds_from(&mut self, first: usize) {
         for report in self.rebuilds.split_off(first) {
             let has_timed_out = matches!(
