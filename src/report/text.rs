@@ -24,6 +24,7 @@ use crate::report::layout::{columns, comments, group_similar, hanging, listed, s
 use crate::report::same_problems::{same_problems, shared_advice};
 use crate::settings::ignore_once::joined;
 use crate::settings::{CLUSTER_FILE, OnError};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,7 +124,8 @@ fn more_problems(groups: &[Vec<&Finding>]) -> String {
 
 /// Returns the index of the problem of which a finding is only a consequence.
 fn cause_of(finding: &Finding, groups: &[Vec<&Finding>]) -> Option<usize> {
-    groups.iter().position(|group| Some(group[0].code) == finding.caused_by)
+    let cause = finding.caused_by?;
+    groups.iter().position(|group| group[0].code == cause)
 }
 
 /// Returns the heading's text for a guest whose disks are at risk. `why` is its gravest problem.
@@ -215,15 +217,23 @@ struct Layout {
 fn problems(report: &GuestReport, layout: Layout, shown: impl Fn(&Finding) -> bool) -> Vec<String> {
     let groups = same_problems(&report.findings);
     let in_heading = gravest(&groups, report.verdict());
-    let mut indices: Vec<usize> = (0..groups.len()).filter(|at| shown(groups[*at][0])).collect();
-    // The heading may name a warning that is the cause of what stops the start.
-    let is_cause = groups
-        .iter()
-        .any(|group| in_heading.is_some() && cause_of(group[0], &groups) == in_heading);
-    if is_cause {
-        indices.sort_by_key(|at| Some(*at) != in_heading);
+    let indices = causes_first(&groups).into_iter().filter(|at| shown(groups[*at][0]));
+    indices.map(|at| problem(&groups, at, in_heading != Some(at), layout)).collect()
+}
+
+/// Returns the order in which problems are told: as they are given, except that a cause comes
+/// before its first consequence, even if the cause is only a warning.
+fn causes_first(groups: &[Vec<&Finding>]) -> Vec<usize> {
+    let mut order = Vec::new();
+    let mut placed = BTreeSet::new();
+    for (at, group) in groups.iter().enumerate() {
+        for next in cause_of(group[0], groups).into_iter().chain([at]) {
+            if placed.insert(next) {
+                order.push(next);
+            }
+        }
     }
-    indices.into_iter().map(|at| problem(&groups, at, in_heading != Some(at), layout)).collect()
+    order
 }
 
 /// Returns the index of the problem that the heading names, or `None` if there is none.
@@ -291,6 +301,22 @@ pub fn cause_in<'a>(report: &'a GuestReport, finding: &Finding) -> Option<&'a Fi
     report.findings.iter().find(|other| Some(other.code) == finding.caused_by)
 }
 
+/// Returns the findings, each preceded by its cause if the report has it.
+pub fn with_causes<'a>(
+    report: &'a GuestReport,
+    findings: impl IntoIterator<Item = &'a Finding>,
+) -> Vec<&'a Finding> {
+    let mut all = Vec::new();
+    for finding in findings {
+        for next in cause_in(report, finding).into_iter().chain([finding]) {
+            if !all.contains(&next) {
+                all.push(next);
+            }
+        }
+    }
+    all
+}
+
 /// Describes the first problem that blocks the start, with its disks, or else its cause.
 pub fn first_reason(report: &GuestReport) -> String {
     let groups = same_problems(report.start_verdict().reasons());
@@ -344,7 +370,7 @@ pub fn findings<'a>(
 ) -> String {
     let groups = same_problems(findings);
     let layout = Layout { images: true, detail: Detail::Short, width };
-    (0..groups.len()).map(|at| problem(&groups, at, true, layout)).collect()
+    causes_first(&groups).into_iter().map(|at| problem(&groups, at, true, layout)).collect()
 }
 
 /// Formats one of the groups of findings. `summary` adds its summary, which is otherwise in the

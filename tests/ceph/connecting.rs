@@ -675,7 +675,8 @@ fn a_key_that_only_rbd_is_told_of_is_missed_by_qemu() {
             assert!(detail.contains(&elsewhere.display().to_string()), "{detail}");
             let remedy = found["remedy"]["text"].as_str().unwrap();
             assert!(
-                remedy.contains("in the section [global] of /etc/pve/priv/ceph/ceph-poor.conf"),
+                remedy
+                    .contains("in the section [client.poor] of /etc/pve/priv/ceph/ceph-poor.conf"),
                 "{remedy}"
             );
             found["severity"].as_str().unwrap().to_owned()

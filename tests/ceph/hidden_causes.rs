@@ -5,6 +5,7 @@ use crate::advice::paste;
 use crate::common::node::{DEFAULT, Node, new_vmid};
 
 const STORAGES: &str = "/etc/pve/storage.cfg";
+const IGNORED: &str = "Proxmox VE ignores or misreads a line of storage.cfg";
 const MISMATCH: &str = "the storage's keyring has no key for the storage's user";
 
 /// Returns a node with one healthy VM, whose QEMU is not given the keyring of its storage. The
@@ -78,10 +79,123 @@ fn a_monhost_that_proxmox_ve_ignores() {
 fn an_empty_line_that_cuts_off_the_rest_of_a_storage() {
     let (node, vmid) = node_with_new_machine("shop");
     edit(&node, STORAGES, "\tusername vms", "\n\tusername vms");
-    assert_named(&node, vmid, "Proxmox VE ignores or misreads a line of storage.cfg");
+    assert_named(&node, vmid, IGNORED);
 
     // An ignored line is not blamed for a value that the storage does have.
     edit(&node, STORAGES, "\n\tusername vms", "\tusername reader\n\n\tkrbd 0");
     let check = node.run(["check", &vmid.to_string()]).stdout;
     assert!(check.lines().next().unwrap().contains(MISMATCH), "{check}");
+}
+
+/// The lab stands for both clusters. The storage's key is good in neither, which this node cannot
+/// know.
+#[test]
+fn a_key_that_the_wrong_cluster_rejects_is_not_replaced() {
+    let (node, vmid) = (Node::new(), new_vmid());
+    node.vm(vmid, &format!("machine: pc-i440fx-9.2\nscsi0: far:vm-{vmid}-disk-0\n"));
+    let key = std::fs::read_to_string(node.lab.keyring("reader")).unwrap();
+    node.write("/etc/pve/priv/ceph/far.keyring", &key.replace("client.reader", "client.vms"));
+    for (line, cause) in [
+        ("monhost [v2:127.0.0.9:3300/0,v1:127.0.0.9:6789/0]", "[monhost-dropped]"),
+        ("monhost=127.0.0.9", "[storage-line-dropped]"),
+    ] {
+        node.write(STORAGES, &format!("rbd: far\n\tusername vms\n\t{line}\n"));
+        for command in ["hook VMID pre-start", "hook VMID post-stop", "check VMID", "start VMID -y"]
+        {
+            let command = command.replace("VMID", &vmid.to_string());
+            let text = paste(&node, &format!("rbd-preflight {command} 2>&1")).stdout;
+            let places = text.find(cause).zip(text.find("[cluster-auth-failed]"));
+            assert!(places.is_some_and(|(cause, effect)| cause < effect), "{command}: {text}");
+            assert!(!text.contains("get-key"), "{command}: {text}");
+        }
+        assert!(!node.check(vmid).to_string().contains("get-key"));
+    }
+}
+
+/// For each key of an RBD storage, a line that Proxmox VE ignores without any effect.
+const HARMLESS: [&str; 11] = [
+    "bwlimit=100",
+    "content images",
+    "data-pool=pool2",
+    "disable no",
+    "keyring=/etc/pve/priv/ceph/shop.keyring",
+    "krbd no",
+    "monhost",
+    "namespace",
+    "nodes=pve1",
+    "pool rbd",
+    "username vms",
+];
+
+#[test]
+fn a_harmless_line_is_not_blamed_for_another_fault() {
+    let (node, vmid) = node_with_new_machine("shop");
+    edit(&node, STORAGES, "username vms", "pool rbd\n\tusername vms");
+    let storages = std::fs::read_to_string(node.path(STORAGES)).unwrap();
+    let first_line =
+        || node.run(["check", &vmid.to_string()]).stdout.lines().next().map(String::from);
+    let assert_first = |line: &str, cause: &str| {
+        node.write(STORAGES, &format!("{storages}\t{line}\n"));
+        let first = first_line().unwrap();
+        assert!(first.contains(cause), "{line}: {first}");
+    };
+    // Without its `monhost`, a storage uses the node's own ceph.conf and the images there.
+    let or_monhost = |line, cause| if line == "monhost" { "`monhost` line" } else { cause };
+    for line in HARMLESS {
+        assert_first(line, "its disks are ready, with a warning: Proxmox VE ignores");
+    }
+
+    let (conf, away) = (node.path("/etc/pve/ceph.conf"), node.path("/ceph.conf"));
+    std::fs::rename(&conf, &away).unwrap();
+    for line in HARMLESS.into_iter().chain(["pool=team", "namespace=team", "username reader"]) {
+        assert_first(line, or_monhost(line, "ceph.conf"));
+    }
+    assert_named(&node, vmid, "ceph.conf");
+    std::fs::rename(&away, &conf).unwrap();
+
+    let keyring = node.path("/etc/pve/priv/ceph/shop.keyring");
+    std::fs::copy(node.lab.keyring("poor"), &keyring).unwrap();
+    assert_first("username poor", IGNORED);
+    for line in HARMLESS.into_iter().chain(["pool=team", "namespace=team", "username reader"]) {
+        assert_first(line, MISMATCH);
+    }
+    assert_named(&node, vmid, MISMATCH);
+    std::fs::copy(node.lab.keyring("vms"), &keyring).unwrap();
+
+    node.lab.rbd(&["rm", "--no-progress", &format!("vm-{vmid}-disk-0")]);
+    for line in HARMLESS.into_iter().chain(["username reader"]) {
+        assert_first(line, or_monhost(line, "the image does not exist"));
+    }
+}
+
+#[test]
+fn a_harmless_line_is_not_blamed_for_the_keyring_of_the_default_user() {
+    let (node, vmid) = (Node::new(), new_vmid());
+    node.storage("shop", "krbd no");
+    node.vm(vmid, &format!("machine: pc-i440fx-9.2\nscsi0: shop:vm-{vmid}-disk-0\n"));
+    std::fs::copy(node.lab.keyring("poor"), node.path("/etc/pve/priv/ceph/shop.keyring")).unwrap();
+    assert_named(&node, vmid, MISMATCH);
+}
+
+#[test]
+fn an_ignored_pool_or_namespace_is_named_instead_of_the_image() {
+    let (node, vmid) = (Node::new(), new_vmid());
+    node.image(&format!("pool2/tenant/vm-{vmid}-disk-0"), DEFAULT);
+    node.vm(vmid, &format!("scsi0: ceph-ns:vm-{vmid}-disk-0\n"));
+    node.assert_healthy(vmid);
+    for (valid, ignored) in [
+        ("\tnamespace tenant\n\tpool pool2", "\tkrbd no\n\tpool=pool2"),
+        ("\tpool pool2", "\tpool: pool2"),
+        ("\tpool pool2", "\tpool rbd\n\tpool pool2"),
+        ("\tnamespace tenant", "\tnamespace=tenant"),
+        ("\tnamespace tenant", "namespace tenant"),
+    ] {
+        let storages = std::fs::read_to_string(node.path(STORAGES)).unwrap();
+        edit(&node, STORAGES, valid, ignored);
+        assert_named(&node, vmid, IGNORED);
+        let hook = node.run(["hook", &vmid.to_string(), "pre-start"]).stderr;
+        assert!(hook.lines().next().unwrap().contains(IGNORED), "{hook}");
+        assert!(!hook.lines().nth(1).unwrap().contains("krbd"), "{hook}");
+        node.write(STORAGES, &storages);
+    }
 }

@@ -515,6 +515,16 @@ fn a_guest_starts_during_a_flatten_or_a_migration() {
 }
 
 #[test]
+fn a_refusal_says_why_shared_disks_does_not_apply() {
+    let (node, image) = node_with_image("layering,exclusive-lock");
+    let _first = Vm::new(&node, &image, "").start(Open::Writing);
+    let second = Vm::new(&node, &image, ",shared=1");
+    assert!(!second.hook("pre-start").stderr.contains("shared_disks"));
+    node.append(SETTINGS, &format!("guests:\n  {}:\n    shared_disks: [scsi0]\n", second.vmid));
+    second.assert_refused("`shared_disks` does not apply to this disk, because its image has");
+}
+
+#[test]
 fn a_shared_disk_needs_the_setting_that_the_refusal_names() {
     let (node, image) = node_with_image("layering");
     let first = Vm::new(&node, &image, "").start(Open::Writing);

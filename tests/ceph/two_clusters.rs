@@ -255,7 +255,10 @@ fn advice_changes_only_the_cluster_that_it_is_about() {
     both.set_far_user("vms");
     let report = node.check(vmid);
     let remedy = &finding(&report, "blocklist-expire-set")["remedy"];
-    assert!(remedy["text"].as_str().unwrap().contains("add `--keyring FILE`"), "{remedy:#}");
+    assert!(
+        remedy["text"].as_str().unwrap().contains("add `--keyring ADMIN_KEYRING`"),
+        "{remedy:#}"
+    );
     let line = remedy["commands"][1].as_str().unwrap();
     // `ceph` may retry a rejected key for five minutes.
     let denied = paste(node, &format!("{line} --client_mount_timeout 2"));
@@ -354,4 +357,26 @@ fn new_disks_are_created_after_a_renewal_as_before() {
     far.rbd(&["config", "pool", "set", "fresh", "rbd_default_data_pool", "rbd"]);
     assert!(renewed().contains("data_pool: rbd"));
     rbd("bench --io-type write --io-total 4K pve-far-2");
+}
+
+/// In the ceph.conf of Proxmox VE, `[client]` names the keyring, which overrides `[global]`.
+#[test]
+fn qemu_finds_its_key_after_the_first_step_although_the_conf_is_another_clusters_copy() {
+    for user in ["vms", "admin"] {
+        let both = TwoClusters::new(Lab::shared(), Lab::shared(), user);
+        let (node, vmid) = (&both.node, both.vmids[2]);
+        let conf = fs::read_to_string(both.far.conf()).unwrap();
+        let conf = conf.lines().filter(|line| !line.contains("keyring")).collect::<Vec<_>>();
+        let keyring = node.path("/etc/pve/priv/$cluster.$name.keyring");
+        let client = format!("[client]\n\tkeyring = {}\n", keyring.display());
+        node.write(FAR_CONF, &format!("{}\n{client}", conf.join("\n")));
+        assert!(!both.starts("far"));
+
+        let report = node.check(vmid);
+        let remedy = &finding(&report, "qemu-key-missing")["remedy"];
+        assert!(remedy["text"].as_str().unwrap().contains(&format!("[client.{user}]")), "{remedy}");
+        both.paste(&format!("{} --yes", remedy["commands"][0].as_str().unwrap()));
+        both.assert_all_works();
+        node.assert_healthy(vmid);
+    }
 }

@@ -4,6 +4,7 @@
 use crate::advice::paste;
 use crate::caps::new_user;
 use crate::common::Lab;
+use crate::common::guest::rom;
 use crate::common::node::{DEFAULT, Node, finding, new_vmid};
 use serde_json::Value;
 use std::fs;
@@ -138,4 +139,60 @@ fn the_disk_of_a_lost_guest_comes_back_in_an_own_cluster_without_a_default_conf(
     assert!(restore.starts_with("rbd -"), "{lost}");
     assert_eq!(paste(&node, &restore).code, 0, "{restore}");
     node.lab.rbd(&["info", &spec]);
+}
+
+#[test]
+fn the_admin_keyring_and_the_new_keyring_have_different_placeholders() {
+    let far = ExternalOnly::new(Lab::shared());
+    let (node, lab) = (&far.node, &far.node.lab);
+    far.use_user("vms", &lab.keyring("vms"));
+    node.write(KEYRING, "[client.vms]\n\tkey = abcd==\n");
+    let admin = fs::read_to_string(lab.keyring("admin")).unwrap();
+    node.write("/root/admin.keyring", &admin);
+
+    let remedy = far.remedy_of_check("keyring-unreadable");
+    let text = remedy["text"].as_str().unwrap();
+    let option = text.split('`').find(|part| part.starts_with("--keyring ")).unwrap();
+    let placeholder = option.strip_prefix("--keyring ").unwrap();
+    let get_key = first_command(&remedy).replace(" auth ", &format!(" {option} auth "));
+    far.paste(&get_key.replace(placeholder, "/root/admin.keyring"));
+    assert_eq!(fs::read_to_string(node.path("/root/admin.keyring")).unwrap(), admin);
+    let set = paste(node, remedy["commands"][1].as_str().unwrap());
+    assert_eq!(set.code, 0, "{set:?}");
+    node.assert_healthy(far.vmid);
+}
+
+#[test]
+fn a_default_conf_that_rbd_rejects_stops_only_a_start_that_needs_rbd() {
+    let far = ExternalOnly::new(Lab::shared());
+    let node = &far.node;
+    far.use_user("admin", &node.lab.keyring("admin"));
+    std::os::unix::fs::symlink(rom(), node.path("/fakes.rom")).unwrap();
+
+    // Only some releases of Ceph reject the first file.
+    for conf in ["[global]\nms_type = async+posix", "[global]\nms_type\n", "[global]\n"] {
+        node.write("/root/ceph.conf", conf);
+        let run = |line: &str| paste(node, &format!("cp /root/ceph.conf /etc/ceph/; {line}"));
+        let is_rejected = run(&format!("rbd -m {} --keyring {KEYRING} ls", far.monitors)).code != 0;
+        for has_cloudinit in [false, true] {
+            let vmid = new_vmid();
+            node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
+            let mut config = format!("machine: pc-i440fx-9.2\nscsi0: far:vm-{vmid}-disk-0\n");
+            if has_cloudinit {
+                node.image(&format!("rbd/vm-{vmid}-cloudinit"), DEFAULT);
+                config += &format!("ide2: far:vm-{vmid}-cloudinit,media=cdrom\n");
+            }
+            node.vm(vmid, &config);
+            let fails = is_rejected && has_cloudinit;
+            for command in [format!("check {vmid}"), format!("hook {vmid} pre-start")] {
+                let ran = run(&format!("rbd-preflight {command} 2>&1"));
+                assert_eq!(ran.code != 0, fails, "{conf}: {ran:?}");
+                let first = ran.stdout.lines().next().unwrap();
+                let is_named = first.contains("/etc/ceph/ceph.conf has a line");
+                assert_eq!(is_named, is_rejected, "{conf}: {ran:?}");
+            }
+            let twin = run(&format!("qm start {vmid} && qm stop {vmid}"));
+            assert_eq!(twin.code != 0, fails, "{conf}: {twin:?}");
+        }
+    }
 }

@@ -743,6 +743,10 @@ cases:
       disks: { scsi0: { reading: { found: { features: [layering, deep-flatten], lock: { known: { tag: "", exclusive: true, lockers: [ { client: client.804512, cookie: backup-2026-11-23, address: "10.0.0.21:0/2288" } ] } } } } } }
   - name: image-shared
     survey: { disks: { scsi1: { shared_with: [517] } } }
+  - name: in-use-elsewhere-despite-shared-disks
+    finds: in-use-elsewhere
+    settings: { guests: { 516: { shared_disks: [scsi0] } } }
+    survey: { disks: { scsi0: { shared_with: [517], reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } } }
   - name: image-shared-within-the-guest
     finds: image-shared
     survey: { disks: { scsi0: { image: vm-516-disk-1, volid: "ceph-vm:vm-516-disk-1", reading: { found: { id: 5e2c74b0dc51 } } } } }
@@ -1397,6 +1401,28 @@ cases:
     survey:
       storages: { ceph-krbd: { section: { monhost_dropped: { line: 12, text: "[v2:10.0.0.1:3300/0]" } } } }
       disks: { scsi1: { reading: image_missing } }
+  - name: monhost-dropped-so-the-key-is-rejected
+    finds: monhost-dropped
+    survey:
+      clusters: { "0": { known: null, unknown: { what: connect to Ceph as client.admin, errno: 13, message: Permission denied } } }
+      storages:
+        ceph-krbd: { section: { monhost_dropped: { line: 12, text: "[v2:10.0.0.1:3300/0]" } } }
+        ceph-vm: { section: { monhost_dropped: { line: 18, text: "[v2:10.0.0.1:3300/0]" } } }
+  - name: storage-line-dropped-so-an-image-is-missing
+    finds: storage-line-dropped
+    survey:
+      guest:
+        notes:
+          - { storage: ceph-krbd, file: /etc/pve/storage.cfg, line: 11, text: "Proxmox VE ignores krbd of the storage ceph-krbd: doubled" }
+          - { storage: ceph-krbd, file: /etc/pve/storage.cfg, line: 12, text: "Proxmox VE ignores namespace=team of the storage ceph-krbd: it has no value" }
+      storages: { ceph-krbd: { section: { ignored_lines: { namespace: { line: 12, text: team } } } } }
+      disks: { scsi1: { reading: image_missing } }
+  - name: ceph-conf-invalid-on-the-node
+    finds: ceph-conf-invalid
+    survey: { storages: { ceph-krbd: &rejected-conf { rejected_conf: { path: /etc/ceph/ceph.conf, junk: 3, why: "the file's last line does not end with a newline" } } } }
+  - name: ceph-conf-invalid-on-the-node-but-not-needed
+    finds: ceph-conf-invalid
+    survey: { storages: { ceph-vm: *rejected-conf } }
   - name: monitor-port-wrong
     survey:
       clusters: { "0": *no-answer }
@@ -1802,6 +1828,14 @@ cases:
     survey: { clusters: { "0": { known: { only_protocol: v2 } } } }
   - name: qemu-key-missing
     survey: { storages: { ceph-vm: { qemu_keyring: { paths: [/etc/pve/priv/ceph.client.admin.keyring], by_blockdev: true } } } }
+  - name: qemu-key-missing-in-an-external-storages-conf
+    finds: qemu-key-missing
+    survey:
+      storages:
+        ceph-vm:
+          section: { monhost: 10.0.1.1, username: vms }
+          connection: { mon_host: 10.0.1.1, user: vms, conf: /etc/pve/priv/ceph/ceph-vm.conf }
+          qemu_keyring: { paths: [/etc/pve/priv/ceph-vm.client.vms.keyring], by_blockdev: true }
   - name: qemu-key-missing-perhaps
     finds: qemu-key-missing
     survey: { storages: { ceph-vm: { qemu_keyring: { paths: [/etc/pve/priv/ceph.client.admin.keyring] } } } }

@@ -167,22 +167,94 @@ fn every_ceph_command_for_an_external_cluster_names_a_conf_if_the_node_has_none(
 }
 
 #[test]
-fn a_pool_or_a_conf_that_is_only_the_default_is_blamed_on_an_ignored_line() {
+fn an_ignored_line_is_blamed_only_for_what_its_key_decides() {
     let note = json!({ "storage": "ceph-krbd", "file": "storage.cfg", "line": 12, "text": "" });
-    for case in ["pool-missing", "ceph-conf-missing"] {
-        let mut survey = survey_of(case);
-        survey["guest"]["notes"] = json!([note]);
-        let is_blamed = |survey: &Value| {
-            check(survey, &[]).lines().next().unwrap().contains("a line of storage.cfg")
+    for (case, causes) in [
+        ("pool-missing", "monhost pool"),
+        ("namespace-missing", "monhost namespace pool"),
+        ("image-missing", "monhost namespace pool"),
+        ("image-in-trash", "monhost namespace pool"),
+        ("ceph-conf-missing", "monhost"),
+        ("cluster-auth-failed", "monhost"),
+        ("in-use-elsewhere", ""),
+    ] {
+        for key in ["monhost", "namespace", "pool", "username"] {
+            let mut survey = survey_of(case);
+            survey["guest"]["notes"] = json!([note]);
+            for storage in survey["storages"].as_object_mut().unwrap().values_mut() {
+                storage["section"]["ignored_lines"] = json!({ key: { "line": 12, "text": "a" } });
+            }
+            let text = check(&survey, &[]);
+            let is_blamed = text.lines().next().unwrap().contains("a line of storage.cfg");
+            assert_eq!(is_blamed, causes.contains(key), "{case}, {key}: {text}");
+            assert_eq!(text.contains("follows from storage-line-dropped"), is_blamed, "{text}");
+        }
+    }
+}
+
+#[test]
+fn the_line_that_is_the_cause_comes_before_a_harmless_one() {
+    let text = told("storage-line-dropped-so-an-image-is-missing");
+    assert_in_order(&text, "namespace=team", "[image-missing]");
+    assert_in_order(&text, "[image-missing]", "doubled");
+}
+
+#[test]
+fn a_mistake_of_one_storage_does_not_explain_a_fault_of_two() {
+    let mut survey = survey_of("monhost-dropped-so-the-key-is-rejected");
+    survey["storages"]["ceph-vm"]["section"]["monhost_dropped"] = json!(null);
+    let text = check(&survey, &[]);
+    assert!(!text.lines().next().unwrap().contains("monhost"), "{text}");
+    assert!(!text.contains("get-key"), "{text}");
+}
+
+#[test]
+fn no_key_is_fetched_from_the_own_cluster_while_monhost_is_ignored() {
+    let mut rewritten = 0;
+    for case in cases() {
+        let mut survey = case.survey(&base());
+        let fetches_key = |survey: &rbd_preflight::facts::survey::Survey| {
+            let findings = rbd_preflight::diagnose::diagnose(survey, &case.policy(survey));
+            let mut lines = findings.iter().flat_map(|finding| &finding.remedy.commands);
+            lines.any(|line| line.to_string().contains("auth get-key"))
         };
-        let section = &mut survey["storages"]["ceph-krbd"]["section"];
-        section["monhost"] = json!("127.0.0.9");
-        assert!(!is_blamed(&survey), "{case}");
-        let section = &mut survey["storages"]["ceph-krbd"]["section"];
-        (section["monhost"], section["pool"]) = (json!(null), json!("rbd"));
-        assert!(is_blamed(&survey), "{case}");
-        survey["guest"]["notes"][0]["may_be_newer"] = json!(true);
-        assert!(!is_blamed(&survey), "{case}");
+        if !fetches_key(&survey) {
+            continue;
+        }
+        rewritten += 1;
+        for storage in survey.storages.values_mut() {
+            let line = json!({ "line": 12, "text": "v2:127.0.0.9" });
+            storage.section.monhost_dropped = serde_json::from_value(line).unwrap();
+        }
+        assert!(!fetches_key(&survey), "{}", case.name);
+    }
+    assert!(rewritten >= 4, "{rewritten}");
+}
+
+#[test]
+fn a_cause_comes_before_the_error_of_ha_and_after_a_risk_to_data() {
+    let mut survey = survey_of("monhost-dropped-so-an-image-is-missing");
+    survey["node"]["ha_error"] = json!(true);
+    let text = check(&survey, &[]);
+    assert!(text.lines().next().unwrap().contains("`monhost`"), "{text}");
+    assert!(text.contains("ha-manager set vm:516 --state disabled"), "{text}");
+
+    survey["disks"][0] = survey_of("in-use-elsewhere-despite-shared-disks")["disks"][0].clone();
+    let text = check(&survey, &[]);
+    assert_in_order(&text, "[in-use-elsewhere]", "[monhost-dropped]");
+    assert_in_order(&text, "[monhost-dropped]", "[image-missing]");
+}
+
+#[test]
+fn a_disk_that_is_mapped_already_needs_no_conf_that_rbd_can_parse() {
+    let mut survey = survey_of("ceph-conf-invalid-on-the-node");
+    assert!(check(&survey, &[]).contains("blocker  [ceph-conf-invalid]"));
+    let unread = rbd_preflight::base::reading::Failure::late("list the devices");
+    let mapped = survey_of("mapping-busy")["node"]["kernel"]["mappings"].clone();
+    for mappings in [mapped, json!({ "unknown": unread })] {
+        survey["node"]["kernel"]["mappings"] = mappings;
+        let text = check(&survey, &[]);
+        assert!(text.contains("does not need that file to start"), "{text}");
     }
 }
 

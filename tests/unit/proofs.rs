@@ -455,6 +455,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
         "RewriteAndPerhapsUpgrade",
         Test("ceph/keys", "a_key_that_only_an_upgrade_makes_acceptable_gets_no_rewrite"),
     ),
+    ("CorrectCauseFirst", Nowhere("it names no command")),
     ("CompareMonhost", Nowhere(ONLY_SHOWS)),
     ("MonitorWithoutRoute", Nowhere(ONLY_SHOWS)),
     ("MonitorOutOfReach", Nowhere(ONLY_SHOWS)),

@@ -77,7 +77,7 @@ fn tell_outcome(report: &GuestReport, policy: &Policy, work: &UnfinishedWork) {
         say_and_log(&format!(
             "{title}: the stop itself succeeded, but the next start {is} blocked"
         ));
-        for group in same_problems(obstacles) {
+        for group in same_problems(text::with_causes(report, obstacles)) {
             let unrepaired = group[0].remedy.unrepaired.as_ref();
             let why = unrepaired.map(|why| format!("; not repaired: {why}")).unwrap_or_default();
             for line in text::lines_of_problem(&group) {

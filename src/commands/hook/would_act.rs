@@ -171,7 +171,7 @@ fn tell_step(would_act: &WouldAct, took: Duration) {
         would += ", unless Ceph had answered with more time";
     }
     let is_serious = |finding: &&Finding| finding.severity > Severity::Note;
-    let problems: Vec<&Finding> = report.findings.iter().filter(is_serious).collect();
+    let problems = text::with_causes(report, report.findings.iter().filter(is_serious));
     say_unwrapped(&described(problems.iter().copied()));
     if *step != FirstStep::Nothing {
         let reasons = problems.iter().map(|it| format!("; {}", text::finding_line(it)));

@@ -38,12 +38,23 @@ pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let is_reported = |note: &&Note| {
         note.storage.as_ref().is_some_and(|id| survey.guest.storages_behind_mark.contains(id))
     };
-    let notes = survey.guest.notes.iter().filter(|note| !is_reported(note));
-    findings.extend(notes.map(|note| noted(survey, policy, note)));
+    let mut notes: Vec<&Note> = survey.guest.notes.iter().filter(|it| !is_reported(it)).collect();
+    // A report takes the first of these findings for the cause of others.
+    notes.sort_by_key(|note| !may_be_cause(survey, note));
+    findings.extend(notes.into_iter().map(|note| noted(survey, policy, note)));
     if survey.guest.template && policy.trigger.foresees_pve() {
         findings.extend(survey.disks.iter().filter_map(without_base_snapshot));
     }
     findings
+}
+
+/// Whether a line of storage.cfg may be why a storage or its images are not found.
+fn may_be_cause(survey: &Survey, note: &Note) -> bool {
+    let Some(id) = &note.storage else { return false };
+    match survey.storages.get(id) {
+        Some(storage) => storage.section.ignored_lines.values().any(|it| it.line == note.line),
+        None => survey.guest.refusals.iter().any(|refusal| refusal.storage == *id),
+    }
 }
 
 /// Whether the hook only warns of a refusal, because it is not about an RBD storage. Proxmox VE

@@ -128,21 +128,22 @@ fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
     let detail =
         format!("storage {}: QEMU looks {where_}; {own} is only passed to rbd", section.id);
     let finding = Finding::new(Code::QemuKeyMissing, detail).severity(severity);
-    let external = section.monhost.is_some();
-    let (file, place) = match external {
-        true => (format!("/etc/pve/priv/ceph/{}.conf", section.id), "global".to_owned()),
-        false => ("/etc/pve/ceph.conf".to_owned(), format!("client.{}", connection.user)),
+    let file = match section.monhost {
+        Some(_) => format!("/etc/pve/priv/ceph/{}.conf", section.id),
+        None => "/etc/pve/ceph.conf".to_owned(),
     };
-    let variant =
-        Variant::KeyringNotInConf { keyring: own.clone(), section: place, file: file.clone() };
-    let finding = finding.told_as(variant);
-    if !external {
+    let set_in = |section: String| Variant::KeyringNotInConf {
+        keyring: own.clone(),
+        section,
+        file: file.clone(),
+    };
+    if section.monhost.is_none() || connection.conf.is_some() {
+        // Only the user's own section overrides a `keyring` in every other one.
+        let finding = finding.told_as(set_in(format!("client.{}", connection.user)));
         return Some(finding.commands([repair_command(&section.id)]));
     }
-    // A command can create the file, but not edit it.
-    if connection.conf.is_some() {
-        return Some(finding);
-    }
+    // `keys repair` edits the storage's ceph.conf, but does not create it.
+    let finding = finding.told_as(set_in("global".to_owned()));
     let own = quoted(&own);
     let file = quoted(&file);
     // The file may exist by the time this is pasted, and must not be overwritten.

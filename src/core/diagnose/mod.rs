@@ -37,6 +37,7 @@ mod cluster;
 mod condition;
 pub mod connection_failure;
 mod daemons;
+mod default_conf;
 pub mod device;
 pub mod disk_risk;
 pub mod disk_role;
@@ -107,6 +108,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     findings.extend(guest::findings(survey, policy));
     findings.extend(guest_settings::findings(survey));
     findings.extend(unusable_key::findings(survey));
+    findings.extend(default_conf::findings(survey));
     findings.extend(keys::findings(survey));
     findings.extend(cluster::findings(survey));
     findings.extend(protocol::of_qemu(survey, &policy.trigger));
@@ -129,7 +131,6 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     withhold_needless_maps(&mut findings);
     maps_without_hook::offer_maps(survey, policy, &mut findings);
 
-    causes::mark_consequences(survey, &mut findings);
     watch_of_failed_start::mark_likely_leftovers(survey, &mut findings);
 
     // Fit the advice to the guest's situation.
@@ -137,6 +138,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         disk_role::fit_advice(survey, finding);
         other_user::fit_advice(survey, finding);
     }
+    second_writer::explain_unapplied_sharing(survey, &policy.settings, &mut findings);
     running_task::fit_advice(survey, &mut findings);
     condition::put_first(survey, &mut findings);
     for finding in &mut findings {
@@ -144,6 +146,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         external_cluster::direct_advice(survey, finding);
     }
 
+    causes::mark_consequences(survey, &mut findings);
     causes::sort(&mut findings);
     findings
 }

@@ -10,8 +10,8 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Severity, Variant};
 
 /// How to remove the setting from an image. `rbd config image remove` cannot open the image either.
-const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_header.ID and the \
-    key metadata_conf_rbd_plugins)";
+const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_header.IMAGE_ID \
+    and the key metadata_conf_rbd_plugins)";
 
 /// Reports the missing plugin. `failure` is the error from opening the image.
 pub(super) fn finding(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Finding> {

@@ -8,6 +8,7 @@
 //! lock, which a start breaks beside readers ([`super::lock`]).
 
 use crate::diagnose::device::{self, DeviceState};
+use crate::diagnose::finding::Finding;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::client_evidence::OpenPurpose;
 use crate::facts::krbd::Mapping;
@@ -17,9 +18,10 @@ use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::{host_of, same_client};
 use crate::rbd::features::Features;
-use crate::rbd::findings::Advice;
+use crate::rbd::findings::{Advice, Code};
 use crate::rbd::lock::Watcher;
 use crate::settings::GuestSettings;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
@@ -72,6 +74,30 @@ pub fn why_not_written(survey: &Survey, disk: &DiskFacts) -> Option<Excuse> {
 /// several writers.
 pub fn is_shared_on_purpose(settings: &GuestSettings, disk: &DiskFacts) -> bool {
     settings.shared_disks.contains(&disk.disk.key) && lacks_exclusive_lock(disk)
+}
+
+/// Says why `shared_disks` does not apply to a disk that it lists, in the gravest finding that
+/// the setting would have prevented.
+pub(super) fn explain_unapplied_sharing(
+    survey: &Survey,
+    settings: &GuestSettings,
+    findings: &mut [Finding],
+) {
+    const PREVENTED: [Code; 3] = [Code::InUseElsewhere, Code::MappingBusy, Code::ImageShared];
+    for disk in &survey.disks {
+        let key = &disk.disk.key;
+        let has_lock = disk.facts().is_some() && !lacks_exclusive_lock(disk);
+        if !settings.shared_disks.contains(key) || !has_lock {
+            continue;
+        }
+        let prevented = findings
+            .iter_mut()
+            .filter(|it| it.disk.as_ref() == Some(key) && PREVENTED.contains(&it.code));
+        if let Some(finding) = prevented.min_by_key(|it| Reverse(it.severity)) {
+            finding.detail += "; `shared_disks` does not apply to this disk, because its image has \
+                the feature exclusive-lock";
+        }
+    }
 }
 
 fn lacks_exclusive_lock(disk: &DiskFacts) -> bool {

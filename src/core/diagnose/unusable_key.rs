@@ -65,15 +65,16 @@ fn disks_of_start<'a>(guest: &'a Guest, storage: &StorageFacts) -> Vec<&'a Disk>
 
 /// Whether Proxmox VE runs `rbd` for this disk during a start, and fails if `rbd` does.
 fn needs_rbd(disk: &Disk, by_blockdev: bool, pve_storage: &Reading<String>) -> bool {
-    match disk.role {
-        // It looks for the image, and creates it if `rbd` does not show it.
-        Role::Cloudinit => true,
-        // It removes the image once the VM has resumed.
-        Role::Vmstate => true,
-        // It sets the image's cache policy.
-        Role::Efi if by_blockdev && requires_cache_policy(pve_storage) => true,
-        _ => disk.access == RbdDriver::Krbd,
-    }
+    // It sets the image's cache policy.
+    let sets_policy = disk.role == Role::Efi && by_blockdev && requires_cache_policy(pve_storage);
+    sets_policy || needs_rbd_for_role(disk.role) || disk.access == RbdDriver::Krbd
+}
+
+/// Whether every version of Proxmox VE needs `rbd` for such a disk, whichever driver opens it. It
+/// looks for a cloud-init image, and creates it if `rbd` does not show it. It removes the image of
+/// a hibernated VM's memory once the VM has resumed.
+pub(super) fn needs_rbd_for_role(role: Role) -> bool {
+    matches!(role, Role::Cloudinit | Role::Vmstate)
 }
 
 /// Whether libpve-storage-perl is known to be older than [`CACHE_POLICY_OPTIONAL`].

@@ -10,7 +10,7 @@ use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, Librbd
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::ceph::manager::Manager;
 use crate::facts::ceph::map_options::{MapOptionLevels, MapOptionsRecord};
-use crate::facts::ceph::mon_reachability::MonReachability;
+use crate::facts::ceph::mon_reachability::{ConfFile, MonReachability};
 use crate::facts::ceph::open_failure_cause::OpenFailureCause;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::client_evidence::ClientEvidence;
@@ -193,6 +193,9 @@ pub struct StorageFacts {
     /// Proxmox VE cannot connect with the storage's key, but this VM's start does not need to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unusable_key: Option<UnusableKey>,
+    /// The node's default ceph.conf, if `rbd` reads it for this storage and cannot parse it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rejected_conf: Option<ConfFile>,
     /// Index into [`Survey::clusters`].
     pub cluster: usize,
     /// What its user may do. Only read if a lock is to be broken.

@@ -173,6 +173,7 @@ fn fill_storage(storage: &mut StorageFacts, last: &StorageFacts, has_unread_user
         section: _,
         connection: _,
         unusable_key: _,
+        rejected_conf: _,
         cluster: _,
         qemu_keyring: _,
         reached_by_default: _,

@@ -137,11 +137,14 @@ fn rejection_by_remaining(
 /// The timeout for `ceph-conf`.
 const CEPH_CONF_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Returns the ceph.conf that Ceph reads if it is given none.
+pub(super) fn default_conf_path() -> String {
+    std::env::var("CEPH_CONF").unwrap_or_else(|_| DEFAULT_CONF.to_owned())
+}
+
 /// Rejects a ceph.conf that would crash this process. `None` means Ceph's default file.
 pub fn refuse_fatal_conf(path: Option<&str>) -> Result<(), Failure> {
-    let by_environment = || std::env::var("CEPH_CONF").ok();
-    let path = path.map(str::to_owned).or_else(by_environment);
-    let path = path.as_deref().unwrap_or(DEFAULT_CONF);
+    let path = &path.map_or_else(default_conf_path, str::to_owned);
     refuse_too_large(path)?;
     refuse_fatal_text(path, Origin::Conf)
 }
@@ -250,7 +253,7 @@ fn ceph_call_timeout(deadline: Duration) -> Duration {
 
 fn read_conf(cluster: &Cluster, connection: &Connection) -> Result<(), Failure> {
     let Some(conf) = &connection.conf else {
-        // Like rbd and QEMU when given only monitors, read Ceph's default file if it exists.
+        // Like QEMU when given only monitors, read Ceph's default file if that is possible.
         let _ = cluster.read_conf(None);
         return Ok(());
     };

@@ -1,9 +1,13 @@
-//! Checks whether plain `rbd` reaches a storage's cluster, so that suggested commands can omit the
-//! connection options.
+//! What `rbd` makes of this node's default ceph.conf: whether that leads to a storage's cluster, so
+//! that suggested commands can omit the connection options, and whether `rbd` can parse it.
 
 use crate::facts::ceph::conf::DEFAULT_CONF;
 use crate::facts::ceph::keyring::has_same_key;
+use crate::facts::ceph::mon_reachability::ConfFile;
 use crate::facts::pve::connection::Connection;
+use crate::read::ceph::connect::{default_conf_path, refuse_fatal_conf};
+use crate::read::ceph::ffi::Cluster;
+use crate::read::ceph::mon_reachability::conf_file;
 use crate::read::ceph::qemu_keyring;
 use crate::sys::limited_read::read_config;
 use std::fs;
@@ -30,6 +34,23 @@ fn is_reached_by(default_conf: &Path, connection: &Connection) -> Option<bool> {
     // `rbd` looks for a keyring as QEMU does.
     let found = qemu_keyring::file(connection)?;
     has_same_key(&read_config(own).ok()?, &read_config(found).ok()?, user)
+}
+
+/// Returns the default ceph.conf if `rbd` reads it for this connection and fails on it. `None` also
+/// if that is not known.
+pub fn rejected_default_conf(connection: &Connection) -> Option<ConfFile> {
+    if connection.conf.is_some() || connection.mon_host.is_none() {
+        return None;
+    }
+    let path = default_conf_path();
+    let text = read_config(&path).ok()?;
+    let conf = conf_file(path, &text);
+    conf.junk?;
+    // Releases differ in what they accept, so this node's own parser decides. A file that would
+    // crash it is reported by the connection.
+    refuse_fatal_conf(Some(&conf.path)).ok()?;
+    let client = Cluster::create(&connection.user).ok()?;
+    (client.read_conf(Some(&conf.path)) == Err(libc::EINVAL)).then_some(conf)
 }
 
 #[cfg(test)]

@@ -83,20 +83,23 @@ fn find_path(connection: &Connection, should_probe: bool) -> MonReachability {
     let words = String::from_utf8_lossy(text.as_deref().unwrap_or_default()).into_owned();
     let named = named(connection, &path, &words);
     let conf = match text {
-        Ok(text) => {
-            let words = String::from_utf8_lossy(&text);
-            let (junk, why) = first_junk(&text)
-                .or_else(|| first_without_section(&words))
-                .or_else(|| first_refused(&words))
-                .unzip();
-            Reading::Known(ConfFile { path, junk, why, near: nearly_set(&words, "mon_host") })
-        }
+        Ok(text) => Reading::Known(conf_file(path, &text)),
         Err(error) => Reading::Unknown(Failure::path("read", path, &error)),
     };
     let hosts = named.as_ref().map(|named| resolve_monitors(&named.text)).unwrap_or_default();
     let (probes, lost) = if should_probe { probe_hosts(&hosts) } else { (Vec::new(), None) };
     let network_without_us = should_probe.then(|| network_without_us(&words, &hosts)).flatten();
     MonReachability { conf, named, hosts, probes, lost, network_without_us, without_key: None }
+}
+
+/// Looks for the mistakes in a ceph.conf. Not every release of Ceph rejects the line that it names.
+pub(super) fn conf_file(path: String, text: &[u8]) -> ConfFile {
+    let words = String::from_utf8_lossy(text);
+    let (junk, why) = first_junk(text)
+        .or_else(|| first_without_section(&words))
+        .or_else(|| first_refused(&words))
+        .unzip();
+    ConfFile { path, junk, why, near: nearly_set(&words, "mon_host") }
 }
 
 /// Returns the hosts of a storage's monitors. Resolving their names takes [`PROBE_TIMEOUT`] at

@@ -11,7 +11,7 @@ use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{DiskFacts, StorageFacts};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::{ClusterQuery, ClusterReading, read_all};
-use crate::read::ceph::default_client::is_reached_by_default;
+use crate::read::ceph::default_client::{is_reached_by_default, rejected_default_conf};
 use crate::read::ceph::mon_reachability;
 use crate::read::ceph::sharing::share;
 use crate::read::gather::SurveyOptions;
@@ -204,6 +204,7 @@ fn storage(
     StorageFacts {
         section: section.clone(),
         reached_by_default: is_reached_by_default(&connection),
+        rejected_conf: rejected_default_conf(&connection),
         connection,
         unusable_key: None,
         cluster,

@@ -2,6 +2,7 @@
 
 use crate::base::plain::character;
 use crate::base::reading::Failure;
+use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::pve::config_types::{Dropped, Note};
 use crate::facts::pve::perl::{
     PerlPattern, excerpt, is_blank, leading_digits, lossy, split_list, trim_end, trim_start,
@@ -272,7 +273,63 @@ fn parse_as(file: &str, bytes: &[u8], library: StorageLibrary) -> StorageConfig 
         reader.note(number, storage.as_deref(), text);
     }
     reader.notes.sort_by_key(|note| note.line);
-    reader.finish()
+    let mut config = reader.finish();
+    add_ignored_lines(&mut config, bytes);
+    config
+}
+
+/// Records the ignored lines that were meant to change where a storage's images are, or its user.
+fn add_ignored_lines(config: &mut StorageConfig, bytes: &[u8]) {
+    if config.notes.is_empty() {
+        return;
+    }
+    let noted: BTreeSet<(usize, &str)> = config
+        .notes
+        .iter()
+        .filter_map(|note| Some((note.line, note.storage.as_deref()?)))
+        .collect();
+    // The storage that the lines are meant for, whether or not Proxmox VE reads its header.
+    let mut meant = String::new();
+    for (number, line) in (1..).zip(bytes.split(|&byte| byte == b'\n')) {
+        if let Some((_, id)) = header_meant(line) {
+            meant = id;
+            continue;
+        }
+        if !noted.contains(&(number, meant.as_str())) {
+            continue;
+        }
+        let Ok(at) = config.rbd.binary_search_by(|storage| storage.id.cmp(&meant)) else {
+            continue;
+        };
+        let section = &mut config.rbd[at];
+        let (key, text) = property_meant(line);
+        if would_change(section, &key, &text) {
+            section.ignored_lines.insert(key, DroppedLine { line: number, text });
+        }
+    }
+}
+
+/// Returns the key and the value of a line that may be malformed: `pool=team`, `Pool: team`.
+fn property_meant(line: &[u8]) -> (String, String) {
+    let is_separator = |c: char| c.is_whitespace() || c == '=' || c == ':';
+    let line = lossy(line);
+    let (key, value) = line.trim().split_once(is_separator).unwrap_or((line.trim(), ""));
+    (key.to_ascii_lowercase(), value.trim_start_matches(is_separator).to_owned())
+}
+
+/// Whether the storage's cluster, pool, namespace or user would differ if this line counted. A line
+/// that has lost its value may have been meant to replace the default.
+fn would_change(section: &RbdStorage, key: &str, value: &str) -> bool {
+    match (key, value) {
+        ("monhost", _) => section.monhost.is_none(),
+        ("namespace", "") => false,
+        ("namespace", _) => section.namespace.as_deref() != Some(value),
+        ("pool", "") => section.pool == "rbd",
+        ("pool", _) => section.pool != value,
+        ("username", "") => section.username.is_none(),
+        ("username", _) => section.username.as_deref().unwrap_or(ADMIN) != value,
+        _ => false,
+    }
 }
 
 /// Returns the storage type and ID from a malformed header that Proxmox VE does not recognize: `rbd
@@ -590,6 +647,10 @@ fn check<'v>(kind: &Type, name: &str, value: Option<&'v [u8]>) -> Result<&'v [u8
         "content" => split_list(value).into_iter().all(is_content),
         "monhost" => split_list(value).into_iter().all(is_portal),
         _ if kind.name == "rbd" && !RBD_PROPERTIES.split(' ').any(|known| known == name) => {
+            // No release has a property such as `pool:` or `Pool`.
+            if name.contains(|c: char| c == ':' || c == '=' || c.is_ascii_uppercase()) {
+                return Err(Dropped::wrong("unknown".to_owned()));
+            }
             return Err(Dropped::for_unknown_option("unknown".to_owned()));
         }
         _ => kind.required.iter().all(|(required, valid)| *required != name || valid(value)),
@@ -677,6 +738,7 @@ fn build(
         username: text("username"),
         monhost: text("monhost"),
         monhost_dropped: None,
+        ignored_lines: BTreeMap::new(),
         content,
         nodes,
         disabled,
@@ -892,6 +954,34 @@ mod tests {
             let noted: Vec<_> = notes.iter().map(|note| note.storage.as_deref()).collect();
             assert_eq!(noted, storages, "{text}");
         }
+    }
+
+    #[test]
+    fn an_ignored_line_is_recorded_only_if_it_would_change_its_storage() {
+        for (lines, expected) in [
+            ("\tpool=team", "pool 2 team"),
+            ("\tPool: team", "pool 2 team"),
+            ("namespace a", "namespace 2 a"),
+            ("\tpool p\n\tpool q", "pool 3 q"),
+            ("\tpool", "pool 2 "),
+            ("\n\tusername vms", "username 3 vms"),
+            ("\tusername", "username 2 "),
+            ("\tmonhost=127.0.0.9", "monhost 2 127.0.0.9"),
+            ("\tpool=rbd\n\tusername=admin\n\tnamespace", ""),
+            ("\tpool p\n\tpool p\n\tpool\n\tusername a\n\tusername", ""),
+            ("\tnamespace a\n\tnamespace a\n\tkrbd no", ""),
+            ("\tmonhost 127.0.0.9\n\tmonhost 127.0.0.8", ""),
+            // The second line is meant for a storage whose header Proxmox VE does not read.
+            ("\tpool p\nrbd: other\n\tpool q", ""),
+        ] {
+            let section = config(&format!("rbd: ceph\n{lines}\n")).rbd.remove(0);
+            let mut recorded = Vec::new();
+            for (key, DroppedLine { line, text }) in section.ignored_lines {
+                recorded.push(format!("{key} {line} {text}"));
+            }
+            assert_eq!(recorded.join(", "), expected, "{lines}");
+        }
+        assert!(!config("rbd: ceph\n\tpool: team\n").notes[0].may_be_newer);
     }
 
     #[test]

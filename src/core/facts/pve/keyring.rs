@@ -68,12 +68,18 @@ pub struct UnusableKey {
 /// The commands run on a Proxmox VE node, except that for an external cluster (`monhost`) the first
 /// runs on a node of that cluster. With `keep`, the existing keyring, which may still be valid, is
 /// backed up first. `source` is the command that gives this advice.
+///
+/// There are none while Proxmox VE ignores the storage's `monhost`: they would replace the key by
+/// that of the wrong cluster.
 pub fn rewrite_command(
     source: &str,
     storage: &RbdStorage,
     user: &str,
     keep: bool,
 ) -> Vec<ShellLine> {
+    if storage.is_monhost_ignored() {
+        return Vec::new();
+    }
     let entity = format!("client.{user}");
     let path = path(storage);
     let copy =

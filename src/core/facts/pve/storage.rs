@@ -1,6 +1,7 @@
 //! An `rbd:` section of storage.cfg, and the lines that Proxmox VE drops from that file.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// An rbd section of storage.cfg, after Proxmox VE's validation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +24,10 @@ pub struct RbdStorage {
     /// A `monhost` line that Proxmox VE ignores. Only set if there is no valid one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub monhost_dropped: Option<DroppedLine>,
+    /// The ignored lines that were meant to give `monhost`, `namespace`, `pool` or `username`
+    /// another value than it has, by that key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ignored_lines: BTreeMap<String, DroppedLine>,
     /// The allowed content types.
     pub content: Vec<String>,
     /// The nodes it is restricted to. `None` means all nodes.
@@ -42,6 +47,11 @@ pub struct DroppedLine {
 }
 
 impl RbdStorage {
+    /// Whether Proxmox VE uses this node's own cluster only because it ignores a `monhost` line.
+    pub fn is_monhost_ignored(&self) -> bool {
+        self.monhost_dropped.is_some() || self.ignored_lines.contains_key("monhost")
+    }
+
     /// Whether it is enabled and available on this node.
     pub fn is_on(&self, node: &str) -> bool {
         !self.disabled

@@ -98,10 +98,13 @@ advice! {
     KeyPerhapsNeededByEfiDisk { storage } Anytime
         "the key of the storage {storage} is missing or rejected, so backups and snapshots will \
             fail; this VM may still start, unless Proxmox VE needs that key for its EFI disk";
+    // Replaces the advice of a finding that follows from another.
+    CorrectCauseFirst { cause } Anytime
+        "This probably follows from {cause}: correct that first, and then check again";
     // Added to advice about a storage with a `monhost`.
     AdministerExternalCluster Anytime
         "The cluster is external, and `ceph` needs its admin key: run `ceph` on one of that \
-            cluster's nodes, or add `--keyring FILE`";
+            cluster's nodes, or add `--keyring ADMIN_KEYRING`";
     RunInExternalCluster Anytime
         "The cluster is external: run `ceph` on one of that cluster's nodes";
     ReachExternalCluster { options } Anytime
@@ -143,7 +146,7 @@ advice! {
         "Start the OSDs that are down: on their hosts, run `systemctl reset-failed 'ceph*'`, then \
             `systemctl start ceph-osd.target`. If an OSD was not activated at boot, `ceph-volume \
             lvm activate --all` starts it. If one does not start, its log says why (`journalctl \
-            -u ceph-osd@ID`)";
+            -u ceph-osd@OSD_ID`)";
     StartExternalOsds Anytime
         "Start the OSDs that are down, with the tools that manage the external cluster. If one \
             does not start, its log says why";
@@ -155,7 +158,7 @@ advice! {
     // For placement groups whose current data is on no OSD of the cluster.
     RecoverGroups Anytime
         "To recover the data, export each group from such a disk with `ceph-objectstore-tool`, and \
-            import it into the first OSD that `ceph pg map ID` names, while that OSD is stopped. \
+            import it into the first OSD that `ceph pg map PGID` names, while that OSD is stopped. \
             Never run `ceph osd force-create-pg` or `ceph osd lost` before that: both give up the \
             data. Only if those disks cannot be read, restore the guest from a backup";
     // For a cluster without any OSD.

@@ -240,7 +240,7 @@ codes! { findings {
         Anytime
         "restore the file: /etc/pve/ceph.conf, or /etc/pve/priv/ceph/STORAGE.conf for an external \
             cluster";
-    CephConfInvalid "ceph-conf-invalid" Blocker was ClusterAuthFailed
+    CephConfInvalid "ceph-conf-invalid" Blocker/Warning was ClusterAuthFailed
         "the storage's ceph.conf has a line that Ceph cannot parse; QEMU and rbd reject the file \
             too"
         Anytime
@@ -317,7 +317,7 @@ codes! { findings {
         "QEMU does not find the key of the storage's user: as of machine version 10.0, Proxmox VE \
             no longer passes it a keyring"
         Anytime
-        "set `keyring` in the ceph.conf that QEMU reads";
+        "make QEMU read the storage's own keyring, with `rbd-preflight keys repair`";
     QemuKeyOutdated "qemu-key-outdated" Blocker/Unknown {MayStartAnyway}
         "Ceph rejects the key that QEMU uses, which is not the one in the storage's own keyring"
         Anytime
@@ -361,7 +361,7 @@ codes! { findings {
         "placement groups of the image's pool are inactive: reads and writes of the data in them \
             hang until they are active again"
         Anytime
-        "Bring back the OSDs that hold them (`ceph health detail`, `ceph osd tree`, `ceph pg ID \
+        "Bring back the OSDs that hold them (`ceph health detail`, `ceph osd tree`, `ceph pg PGID \
             query`). Do not mark an OSD as lost, and do not wipe one: it may have the only \
             copy of their data";
     ClusterHealth "cluster-health" Warning/Note {MayExplain Quiet}

@@ -162,6 +162,13 @@ variants! {
         ConfAborts Anytime
             summary "the storage's ceph.conf has a line at which QEMU and rbd abort"
             remedy "correct that line";
+        DefaultConfInvalid { path } Anytime
+            summary "{path} has a line that Ceph cannot parse, so rbd fails during the start"
+            remedy "correct that line";
+        DefaultConfNotNeededByStart { path } Anytime as Warning
+            summary "{path} has a line that Ceph cannot parse, so backups and snapshots will \
+                fail; this guest does not need that file to start"
+            remedy "correct that line";
     }
     MappingDead {
         ContainerStillStopping Anytime by Wait
@@ -820,8 +827,8 @@ variants! {
             summary "reads and writes are stuck at {osds}: the guest may start, and then hang"
             remedy "It is not known which OSD is at fault: a request also waits at a healthy OSD \
                 if another one is slow or out of reach, so do not restart one on suspicion. If \
-                this does not pass within minutes, `ceph tell osd.ID dump_blocked_ops` shows what \
-                the requests are waiting for";
+                this does not pass within minutes, `ceph tell osd.OSD_ID dump_blocked_ops` shows \
+                what the requests are waiting for";
         InsecureKeys Anytime by Manual
             remedy "This does not affect reads or writes. Keys of type aes are in use or allowed, \
                 and \
@@ -881,12 +888,12 @@ variants! {
         GroupsNotFound Anytime
             summary "no OSD reports some placement groups with the guest's data"
             remedy "If an OSD was removed or replaced, do not wipe its disk: it may have the only \
-                copy of these groups. `ceph pg ID query` only succeeds if an OSD has the group. If \
-                it does, check the network between that OSD and the manager";
+                copy of these groups. `ceph pg PGID query` only succeeds if an OSD has the group. \
+                If it does, check the network between that OSD and the manager";
         GroupsLackOsds Anytime
             remedy "If an OSD was removed, do not wipe its disk until the groups are active. A \
                 group that is `undersized` needs more OSDs: mark those in again that are out by \
-                mistake (`ceph osd in OSD`), or add new ones. For other states, `ceph pg ID \
+                mistake (`ceph osd in OSD`), or add new ones. For other states, `ceph pg PGID \
                 query` shows what the group is waiting for";
         // An hour later somebody may have set a higher limit.
         GroupsRefused { now, raised } JustChecked
