@@ -278,7 +278,7 @@ pub struct Start {
         conflicts_with = "all")]
     pub ignore: Vec<Code>,
     /// How many times to try; if an image cannot be opened or mapped, the last try turns the image
-    /// features of the guest's disks off and on again
+    /// features of the guest's disks off and on again, where that is safe
     #[arg(long, value_name = "N", default_value_t = 4,
         value_parser = clap::value_parser!(u32).range(1..=20))]
     pub tries: u32,

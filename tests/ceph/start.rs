@@ -4,6 +4,7 @@
 mod backup;
 mod endings;
 mod ha_request;
+mod reset;
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{HANG, executable, wait_until};

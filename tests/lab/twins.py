@@ -5,7 +5,8 @@ Plays one life of two equal disks. PROGRAM, the real rbd-preflight, only ever se
 disk of guest VMID on the node at $RBD_PREFLIGHT_ROOT. A model says what the image, each snapshot
 and each clone must hold. Whatever the untouched twin gets right, the other must get right too,
 except for what safety rule 16 names: two faults that librbd has with every valid object map (`copy`
-and `rolled_back`), and a rollback after a rebuild by hand (`start`).
+and `rolled_back`), and a rollback after a rebuild by hand, if a run was cut off or `undo` has turned
+the maps off (`start`).
 
 Prints each step, and exits with 1 at the first difference. tests/ceph/twins.rs runs it.
 """
@@ -26,6 +27,8 @@ from pathlib import Path
 import rados
 import rbd
 
+# The changes that write or remove an object map, by their names in the journal.
+CHANGES_OF_MAPS: set[str] = {"disable-features", "enable-features", "rebuild-object-map"}
 ORDER: int = 16
 OBJECT: int = 1 << ORDER
 STEPS: int = 22
@@ -166,6 +169,8 @@ class Life:
         self.protected: str | None = None
         # Whether our twin is suspect because of a rebuild by hand that did less harm to the other.
         self.is_rebuilt_by_hand = False
+        # Whether the program may have left a map of our twin incomplete, and not only flagged.
+        self.may_have_emptied_map = False
         # Each rollback: the snapshots that were newer than its target, and what the target held.
         self.rollbacks: list[tuple[list[str], bytes]] = []
         self.clone_of: str | None = None
@@ -306,7 +311,7 @@ class Life:
                 disk.group().rollback_to_snap(name)
         else:
             self.on_both(f"roll back to {name}", lambda image: image.rollback_to_snap(name))
-        if self.is_rebuilt_by_hand:
+        if self.is_rebuilt_by_hand and self.may_have_emptied_map:
             self.say("our twin is started, because its map was rebuilt by hand")
             self.start()
 
@@ -417,10 +422,12 @@ class Life:
         if process.returncode not in (0, 1, 3, 4, -9):
             raise DifferenceError(f"the program ended with {process.returncode}")
         for record in self.records()[known:]:
-            self.last_run = record["run"]
+            self.last_run, action = record["run"], record["action"]
             if (record.get("result") or {}).get("result") == "done":
-                action = record["action"]
                 self.say(f"made {action['change']} {action.get('snapshot') or action.get('features') or ''}")
+            is_cut_off = process.returncode == -9 and action["change"] in CHANGES_OF_MAPS
+            is_undone = arguments[0] == "undo" and action["change"] == "disable-features"
+            self.may_have_emptied_map |= is_cut_off or is_undone
         if process.returncode == -9:
             # Its `rbd` dies with it.
             time.sleep(0.1)

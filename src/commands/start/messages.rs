@@ -5,6 +5,7 @@ use crate::change::session::GuestSession;
 use crate::commands::cli::Start;
 use crate::commands::{say, stderr_width};
 use crate::plan::assessment::GuestReport;
+use crate::plan::skipped_resets::SkippedReset;
 use crate::plan::start_output::StartOutput;
 use crate::plan::tries::{WithheldRepair, disks_to_reset};
 use crate::plan::withheld_repairs::how_to_allow_start;
@@ -33,7 +34,7 @@ pub fn question(session: &GuestSession, report: &GuestReport, tries: u32) -> Str
         if let Some(disks) = describe_disks_to_reset(session) {
             text += &format!(
                 " If an image cannot be opened or mapped, the last try first resets the features \
-                    of {disks}."
+                    of {disks}, if that is safe."
             );
         }
     }
@@ -55,6 +56,13 @@ pub fn describe_disks_to_reset(
         Some("every disk".to_owned())
     } else {
         Some(listed(keys))
+    }
+}
+
+pub fn describe_skipped_reset(SkippedReset { disk, image, why }: &SkippedReset) -> String {
+    match image {
+        Some(image) => format!("{disk} ({image}) is not reset: {why}"),
+        None => format!("{disk} is not reset: {why}"),
     }
 }
 

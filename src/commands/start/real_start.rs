@@ -9,7 +9,8 @@ use crate::change::start_guest::start_guest;
 use crate::commands::cli::Start;
 use crate::commands::print_meanwhile;
 use crate::commands::start::messages::{
-    describe_disks_to_reset, describe_withheld_repair, not_started, quote_failure, tell,
+    describe_disks_to_reset, describe_skipped_reset, describe_withheld_repair, not_started,
+    quote_failure, tell,
 };
 use crate::facts::boot::{TaskFacts, TaskKind, TaskStatus};
 use crate::facts::krbd::messages::each_once;
@@ -293,7 +294,7 @@ impl StartWorld for RealStart<'_> {
             StartEvent::Try(number, stage) => {
                 let last = match (stage, describe_disks_to_reset(self.session)) {
                     (RetryStage::FeatureReset, Some(disks)) => {
-                        format!(", the last: the features of {disks} are reset first")
+                        format!(", the last: the features of {disks} are reset first, if possible")
                     }
                     _ if number == options.tries => {
                         ", the last: image features stay as they are".to_owned()
@@ -302,6 +303,7 @@ impl StartWorld for RealStart<'_> {
                 };
                 tell(options, &format!("try {number} of {}{last}", options.tries));
             }
+            StartEvent::NotReset(skipped) => tell(options, &describe_skipped_reset(skipped)),
             StartEvent::Checked(_) if options.json => {}
             StartEvent::Checked(report) => {
                 let serious = report.findings.iter().filter(|it| it.severity > Severity::Note);

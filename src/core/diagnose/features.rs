@@ -3,7 +3,7 @@
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::facts::ceph::object_maps::ObjectMaps;
+use crate::facts::ceph::object_maps::{ObjectMaps, allow_emptying};
 use crate::rbd::action::Change;
 use crate::rbd::features::{Changeable, Features};
 use crate::rbd::findings::{Advice, Code, Variant};
@@ -116,15 +116,20 @@ fn missing(image: &ImageCase) -> Option<Finding> {
     Some(image.fix(finding, image.settings.change.features, changes))
 }
 
-/// Disables and re-enables, once, all features that can be re-enabled. Journaled images are
-/// skipped, because journaling needs exclusive-lock.
+/// Disables and re-enables, once, all features that can be re-enabled. A reset that has begun is
+/// always finished.
 fn reset(image: &ImageCase) -> Option<Finding> {
-    if image.facts.features.contains(Features::JOURNALING) || !image.is_reset() {
+    if !image.is_reset() {
         return None;
     }
     let (off, back) = image.reset_so_far();
     let set = off.unwrap_or(image.facts.features) & restorable_features(image);
-    if set.is_empty() || back.contains(set) {
+    let finding = Finding::new(Code::FeatureReset, set.to_string());
+    if off.is_none() {
+        if let Err(why) = allow_reset(image, set, back) {
+            return Some(finding.unrepaired(why));
+        }
+    } else if back.contains(set) {
         return None;
     }
     let mut changes = vec![Change::EnableFeatures { features: set }];
@@ -134,8 +139,31 @@ fn reset(image: &ImageCase) -> Option<Finding> {
     if set.contains(Features::OBJECT_MAP) {
         changes.extend(ObjectMaps::of(image.facts).all_rebuilds());
     }
-    let finding = Finding::new(Code::FeatureReset, set.to_string());
     Some(image.fix(finding, image.settings.change.features, changes))
+}
+
+/// Checks whether to begin a reset of these `features`. This run has already `enabled` some.
+/// [`crate::flow::deadlines::Deadlines::time_for`] checks later that there is time for the rebuild.
+///
+/// # Errors
+/// Why the image is left alone.
+fn allow_reset(image: &ImageCase, features: Features, enabled: Features) -> Result<(), String> {
+    if image.facts.features.contains(Features::JOURNALING) {
+        return Err("it has journaling, which needs exclusive-lock".to_owned());
+    }
+    if features.is_empty() {
+        return Err("it has no feature that can be turned off and on again".to_owned());
+    }
+    if enabled.contains(features) {
+        return Err("its features have just been turned on".to_owned());
+    }
+    if !features.contains(Features::OBJECT_MAP) {
+        return Ok(());
+    }
+    if !image.settings.change.object_map {
+        return Err("the settings do not allow a rebuild of its object map (`change:`)".to_owned());
+    }
+    allow_emptying(image.facts)
 }
 
 /// Returns the features that a reset re-enables: those this kernel can map. The others stay

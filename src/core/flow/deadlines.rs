@@ -97,6 +97,8 @@ pub const WOULD_ACT_ANSWER: Duration = Duration::from_millis(1200);
 pub const SERVICE_RESTART: Duration = Duration::from_secs(10);
 /// No change is begun with less time left.
 const SHORTEST_CHANGE: Duration = Duration::from_secs(1);
+/// The minimum time to disable and re-enable features: two commands with a survey in between.
+const SHORTEST_RESET: Duration = Duration::from_secs(20);
 /// The time limit for one manually requested object map rebuild. Terabytes take minutes.
 const LONGEST_REBUILD: Duration = Duration::from_secs(3600);
 /// How long a start waits for the guest's last process to exit. Proxmox VE waits as long for its
@@ -333,6 +335,8 @@ impl Deadlines {
         let (reserved, minimum) = match urgency {
             Urgency::Owed => return Some(TimeLimit { limit: usual, cut: false }),
             Urgency::Required(minimum) => (Duration::ZERO, minimum),
+            Urgency::Reset(rebuild) if rebuild > LONGEST_REBUILD => return None,
+            Urgency::Reset(rebuild) => (rebuild, SHORTEST_RESET),
             Urgency::Optional(takes) if may_delay_start => {
                 (wait + policy.settings.watcher_grace, takes.max(SHORTEST_CHANGE))
             }
@@ -447,6 +451,19 @@ mod tests {
         assert_eq!(limits(40), [Some(8), Some(30), Some(30)]);
         assert_eq!(limits(60), [None, Some(28), Some(30)]);
         assert_eq!(limits(200), [None, None, Some(30)]);
+    }
+
+    #[test]
+    fn no_reset_begins_whose_rebuild_would_be_cut_off() {
+        let batch = [action("a", Change::DisableFeatures { features: Features::EXCLUSIVE_LOCK })];
+        let policy = before_start().on(Trigger::Start { reset: true });
+        let begins = |limit, rebuild| {
+            let deadlines = Deadlines::within(Duration::ZERO, seconds(limit));
+            let urgency = Urgency::Reset(seconds(rebuild));
+            deadlines.time_for(&batch, urgency, seconds(8), Duration::ZERO, &[], &policy).is_some()
+        };
+        assert!(begins(600, 560) && !begins(600, 561));
+        assert!(begins(100_000, 3600) && !begins(100_000, 3601));
     }
 
     #[test]

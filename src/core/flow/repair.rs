@@ -57,6 +57,8 @@ const BEFORE_MAPS: Duration = Duration::from_secs(2);
 const AFTER_MAPS: Duration = Duration::from_secs(30);
 /// Extra delay before a client is rechecked, because the first sighting is stored in whole seconds.
 const ROUNDING: Duration = Duration::from_millis(1100);
+const NO_TIME_FOR_RESET: &str = "there is not enough time left (`--deadline`) to turn its features \
+    off and on, and to rebuild its object map if it has one";
 
 pub struct RepairRun<'a, W> {
     world: &'a W,
@@ -543,7 +545,12 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             self.world.sleep(wait);
         }
         // There is no time for it. The next survey finds the problem again.
-        report_all(actions, &ActionResult::withheld(Advice::RepairMakesIt.text()))
+        let why = match urgency {
+            // `repair` resets nothing.
+            Urgency::Reset(_) => NO_TIME_FOR_RESET.to_owned(),
+            _ => Advice::RepairMakesIt.text(),
+        };
+        report_all(actions, &ActionResult::withheld(why))
     }
 
     fn time_for(&self, actions: &[Action], urgency: Urgency, wait: Duration) -> Option<TimeLimit> {

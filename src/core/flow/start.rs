@@ -9,6 +9,7 @@ use crate::flow::repair::RepairRun;
 use crate::flow::world::{GuestWorld, StartEvent, StartRequest, StartWorld};
 use crate::plan::assessment::GuestReport;
 use crate::plan::earlier_reasons::EarlierReasons;
+use crate::plan::skipped_resets::skipped_resets;
 use crate::plan::start_output::StartOutput;
 use crate::plan::tries::{
     OwnScriptRun, RetryStage, StartFailureCause, disks_to_reset, pause_before,
@@ -151,6 +152,11 @@ impl<W: GuestWorld, P: StartWorld> StartRun<'_, W, P> {
             let stage = retry_stage(number, self.options.tries, self.may_reset_features());
             self.pve.report(StartEvent::Try(number, stage));
             let report = self.repair_disks(stage)?;
+            if stage == RetryStage::FeatureReset {
+                for skipped in skipped_resets(&report, self.policy) {
+                    self.pve.report(StartEvent::NotReset(&skipped));
+                }
+            }
             self.pve.report(StartEvent::Checked(&report));
             let result = self.start_unless_blocked(number, &report)?;
 

@@ -10,6 +10,7 @@ use crate::flow::deadlines::TimeLimit;
 use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, HookNote, Ledger};
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
+use crate::plan::skipped_resets::SkippedReset;
 use crate::plan::start_output::StartOutput;
 use crate::plan::tries::{OwnScriptRun, RetryStage, StartFailureCause};
 use crate::rbd::action::{Action, ActionReport, ActionResult};
@@ -204,6 +205,8 @@ pub enum RunEvent<'a> {
 pub enum StartEvent<'a> {
     /// A try begins, counted from 1.
     Try(u32, RetryStage),
+    /// The try that resets features has left an image alone.
+    NotReset(&'a SkippedReset),
     Checked(&'a GuestReport),
     /// A try has ended for this reason before Proxmox VE was asked.
     Failed(&'a str),

@@ -11,6 +11,7 @@ pub mod map_options;
 pub mod next_start;
 pub mod order;
 pub mod rescue;
+pub mod skipped_resets;
 pub mod start_output;
 pub mod tries;
 pub mod urgency;

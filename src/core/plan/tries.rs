@@ -2,7 +2,7 @@
 //!
 //! Each attempt is a repair followed by a start. Before the last one, the disks' features are
 //! disabled and re-enabled, if the start failed because an image could not be opened or mapped, and
-//! the settings allow that.
+//! the settings allow that. [`crate::plan::skipped_resets`] says which images were left alone.
 
 use crate::base::exit::Exit;
 use crate::base::reading::Reading;
@@ -22,7 +22,7 @@ pub enum RetryStage {
     Repair,
     /// The same after a pause.
     RepairAgain,
-    /// Disable and re-enable the changeable features of every disk, then start.
+    /// Disable and re-enable the changeable features where that is safe, then start.
     FeatureReset,
 }
 

@@ -9,9 +9,6 @@ use crate::rbd::features::Features;
 use crate::rbd::identity::Same;
 use std::time::Duration;
 
-/// The minimum time to disable and re-enable features: two commands with a survey in between.
-const MIN_FEATURE_RESET_TIME: Duration = Duration::from_secs(20);
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
     /// The start does not need it. It is made only if there is this much time to spare.
@@ -20,6 +17,9 @@ pub enum Urgency {
     /// features that an earlier run disabled would stay off. It may use all remaining time,
     /// provided that at least this much is left.
     Required(Duration),
+    /// It begins a reset of features, which empties the image's object map. It is made only if
+    /// there is time to re-enable them, and then this much for the rebuild.
+    Reset(Duration),
     /// It is made regardless of the deadline: it re-enables features that this run disabled, or it
     /// adds `noshare`, for which no later hook comes in time.
     Owed,
@@ -36,9 +36,13 @@ pub fn urgency(
         return Urgency::Owed;
     }
     if put_back(planned, action).is_some() {
-        return Urgency::Required(MIN_FEATURE_RESET_TIME);
+        let of_image = planned.iter().filter(|other| is_same_image(other, action));
+        let rebuilds = of_image.map(|other| rebuild_budget::needed(survey, other));
+        return Urgency::Reset(rebuilds.fold(Duration::ZERO, Duration::saturating_add));
     }
-    if is_owed(survey, action) || action.is_invalidation() {
+    // A later snapshot would inherit the map that this run has emptied.
+    let refills_map = action.may_take_long() && was_reset(history, action);
+    if refills_map || is_owed(survey, action) || action.is_invalidation() {
         return Urgency::Required(Duration::ZERO);
     }
     let is_required =
@@ -75,6 +79,18 @@ pub fn put_back(planned: &[Action], action: &Action) -> Option<Features> {
     })
 }
 
+/// Whether these changes have turned exclusive-lock off on the image that `action` is for.
+fn was_reset(history: &[ActionReport], action: &Action) -> bool {
+    history.iter().any(|report| has_begun_reset(report) && is_same_image(&report.action, action))
+}
+
+/// Whether a change has turned exclusive-lock off, which only a reset of features does before a
+/// start.
+pub fn has_begun_reset(report: &ActionReport) -> bool {
+    let disables = matches!(report.action.change, Change::DisableFeatures { .. });
+    report.done() && disables && toggles_exclusive_lock(&report.action)
+}
+
 /// Whether a change re-enables features that this run disabled.
 fn puts_back(history: &[ActionReport], action: &Action) -> bool {
     let of_image = |report: &&ActionReport| {
@@ -83,7 +99,7 @@ fn puts_back(history: &[ActionReport], action: &Action) -> bool {
             && is_same_image(&report.action, action)
     };
     let last = history.iter().rev().find(of_image);
-    let off = last.is_some_and(|last| matches!(last.action.change, Change::DisableFeatures { .. }));
+    let off = last.is_some_and(has_begun_reset);
     off && toggles_exclusive_lock(action) && matches!(action.change, Change::EnableFeatures { .. })
 }
 
@@ -146,9 +162,24 @@ mod tests {
         assert_eq!(urgency(&[&off, &on]), Urgency::Optional(Duration::ZERO), "it is back");
         assert_eq!(urgency(&[]), Urgency::Optional(Duration::ZERO));
         let plan = [off.clone(), on.clone()];
-        assert_eq!(of(&plan, &off, &[], &[]), Urgency::Required(MIN_FEATURE_RESET_TIME));
+        assert_eq!(of(&plan, &off, &[], &[]), Urgency::Reset(Duration::ZERO));
         let others = of(&[], &action("b", on.change.clone()), &[], &[off]);
         assert_eq!(others, Urgency::Optional(Duration::ZERO), "another image's");
+    }
+
+    #[test]
+    fn a_reset_needs_the_time_for_its_rebuild_which_is_then_required() {
+        let off = of_example(Change::DisableFeatures { features: LOCK | Features::MAPS });
+        let on = of_example(Change::EnableFeatures { features: LOCK | Features::MAPS });
+        let rebuild = of_example(Change::RebuildObjectMap { snapshot: None });
+        let other = action("b", rebuild.change.clone());
+        let takes = rebuild_budget::needed(&sample_survey(), &rebuild);
+        let plan = [off.clone(), on.clone(), rebuild.clone(), other.clone()];
+        assert!(!takes.is_zero());
+        assert_eq!(of(&plan, &off, &[], &[]), Urgency::Reset(takes));
+        assert_eq!(of(&plan, &rebuild, &[], &plan[..2]), Urgency::Required(Duration::ZERO));
+        assert_eq!(of(&plan, &rebuild, &[], &[on]), Urgency::Optional(takes));
+        assert!(matches!(of(&plan, &other, &[], &plan[..2]), Urgency::Optional(_)));
     }
 
     #[test]

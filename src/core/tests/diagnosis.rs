@@ -1058,6 +1058,36 @@ fn a_feature_reset_takes_off_and_puts_back_once() {
     }
 }
 
+#[test]
+fn no_reset_begins_that_could_leave_an_object_map_empty() {
+    let snapshot = |namespace: &str| {
+        let flags = healthy()["disks"][0]["reading"]["found"]["flags"].clone();
+        json!({ "known": [{
+            "id": 4, "name": "old", "namespace": namespace, "flags": flags, "protected": false
+        }] })
+    };
+    let resets = |survey: &Value, settings: &str| {
+        let policy = policy(&format!("map: false\n{settings}")).on(Trigger::Start { reset: true });
+        let seen = see_with(survey, &policy);
+        seen.changes().iter().any(|change| matches!(change, Change::DisableFeatures { .. }))
+    };
+    assert!(resets(&healthy(), ""));
+    assert!(!resets(&healthy(), "change: {object_map: false}"));
+    for (fact, value) in [
+        ("snapshots", snapshot("user")),
+        ("snapshots", snapshot("trash")),
+        ("snapshots", unknown()),
+        ("flags", unknown()),
+    ] {
+        let mut survey = healthy();
+        survey["disks"] = json!([disk("scsi0", "librbd")]);
+        facts(&mut survey)[fact] = value.clone();
+        assert!(!resets(&survey, ""), "{fact}: {value}");
+        facts(&mut survey)["features"] = json!(["layering", "exclusive-lock", "deep-flatten"]);
+        assert!(resets(&survey, ""), "without an object map, {fact}: {value}");
+    }
+}
+
 /// A run restores the features that it has disabled, even if a new problem will stop the start.
 #[test]
 fn what_a_reset_has_taken_off_is_put_back_though_the_start_will_be_refused() {

@@ -164,6 +164,22 @@ impl<'a> ObjectMaps<'a> {
     }
 }
 
+/// Checks that an image's object maps may be turned off and on again. That empties all of them. A
+/// snapshot's map that stays empty makes the disk read zeros after a rebuild by hand and a
+/// rollback, and no run can be sure to get through its rebuilds.
+///
+/// # Errors
+/// Why they must stay as they are.
+pub fn allow_emptying(facts: &ImageFacts) -> Result<(), String> {
+    if facts.snapshots.known().is_some_and(|snapshots| !snapshots.is_empty()) {
+        return Err("it has snapshots, and a reset would empty their object maps".to_owned());
+    }
+    if !ObjectMaps::of(facts).is_read() {
+        return Err("its snapshots or the flags of its object map could not be read".to_owned());
+    }
+    Ok(())
+}
+
 /// Returns the changes that flag these maps, which are ordered by age. The image comes first,
 /// because that protects the guest. Snapshots follow oldest first, which makes the rest suspect.
 pub fn invalidations(maps: &[ObjectMap]) -> Vec<Change> {
