@@ -13,8 +13,8 @@
 //!    again ([`read_without_outage`]). A change that has failed during an outage is planned again.
 //! 2. **A risk to data that such a reading has seen stands,** until it is repaired or read as gone.
 //!    The error carries the survey for that purpose alone ([`crate::flow::repair`]).
-//! 3. **Before a start, the hook waits up to 15 s for /etc/pve.** In `mode: report` and for a
-//!    migration, it waits only to find the guest's own script. In its other phases, it never waits.
+//! 3. **Before a start, the hook waits up to 15 s for /etc/pve.** In `mode: report`, for a
+//!    migration and in its other phases, it waits only to find the guest's own script.
 //!
 //! So wrap a whole reading in [`read_without_outage`] or an [`OutageCheck`], and do not guard the
 //! single files in it. Only the outermost layer should read again, because it drops whatever an
