@@ -162,8 +162,7 @@ fn the_printed_commands_cure_it_too() {
     vm.assert_cured();
 }
 
-/// The steps of docs/development/earlier-builds.md, for a disk from which an earlier release has
-/// removed all flags.
+/// The guide's steps for a disk whose flags were all removed by rebuilding its snapshots' maps.
 #[test]
 fn the_manual_cures_a_disk_without_flags() {
     let vm = Vm::rolled_back();
@@ -172,7 +171,8 @@ fn the_manual_cures_a_disk_without_flags() {
     }
     assert!(!vm.reads_its_data());
     let follow = |command: &str| {
-        let mut quoted = include_str!("../../docs/development/earlier-builds.md").split('`');
+        let guide = include_str!("../../docs/when-a-guest-does-not-start.md");
+        let mut quoted = guide.split_once("### The disk was rolled back").unwrap().1.split('`');
         let line = quoted.find(|code| code.starts_with(command)).unwrap();
         vm.node.lab.rbd(&Vec::from_iter(line.replace("POOL/IMAGE", &vm.spec).split(' ').skip(1)));
     };
