@@ -116,7 +116,7 @@ fn a_node_whose_starts_at_boot_nobody_makes_up_for_is_told_so() {
 }
 
 #[test]
-fn a_node_that_does_not_know_mode_report_is_named() {
+fn a_node_with_another_release_is_named() {
     let node = healthy();
     with_second_node(&node.path("/"));
     // `doctor` queries other nodes to check what this node's guests need there.

@@ -533,8 +533,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("LoadModule", Test("kernel/start", "the_kernels_module")),
     ("KeepTime", Nowhere("systemd starts the time server")),
     ("EditFile", Nowhere(ONLY_SHOWS)),
-    ("UpgradeNodes", Test("ceph/doctor", "a_node_that_does_not_know_mode_report_is_named")),
-    ("WriteForOlderNodes", Nowhere(ONLY_SHOWS)),
+    ("UpgradeNodes", Test("ceph/doctor", "a_node_with_another_release_is_named")),
     ("AttachGuests", Test("ceph/attach", "a_life_with_the_hook_leaves_the_config_as_it_was")),
     (
         "UpdateSnippets",
@@ -693,7 +692,6 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("RemoveKeyLine", Nowhere("an administrator edits the file")),
     ("RemoveStrongerLine", Nowhere("an administrator edits the file")),
     ("MoveGuestsByHand", Nowhere(ONLY_SHOWS)),
-    ("OneNodeAtATime", Nowhere(ONLY_SHOWS)),
     ("InstallMailer", Nowhere("apt installs a package")),
     ("StartThere", Nowhere("ssh leads to another node")),
     ("RenameSettings", Nowhere("an administrator renames the file")),

@@ -443,11 +443,7 @@ impl RescueRun<'_> {
         }
         let Target { fsid, spec, .. } = &action.target;
         let files = [format!("/dev/rbd{device}"), device::link(fsid, spec)];
-        // Earlier releases named it so.
-        let own = |name: &str| name.starts_with(JOB) && name.ends_with(&format!("-rbd{device}"));
-        let has_it = |node: &&Unused| {
-            own(&node.name) || node.file.as_ref().is_some_and(|file| files.contains(file))
-        };
+        let has_it = |node: &&Unused| node.file.as_ref().is_some_and(|file| files.contains(file));
         for node in machine.unused.iter().filter(has_it) {
             let qmp = Qmp::connect(root, self.session.guest.vmid, ANSWER);
             if let Err(failure) = qmp.and_then(|mut qmp| close(permit, &mut qmp, &node.name)) {

@@ -442,9 +442,7 @@ advice! {
     EditFile { file } Anytime
         "editor {file}";
     UpgradeNodes { nodes } Anytime
-        "install this release on {nodes}";
-    WriteForOlderNodes { plain, nodes } Anytime
-        "write `{plain}`, or upgrade rbd-preflight on {nodes}";
+        "install the same release on {nodes} as on this node, or upgrade this node";
     // `doctor`: guest checks.
     AttachGuests { guests } Anytime
         "rbd-preflight attach {guests}";
@@ -531,8 +529,6 @@ advice! {
         "to reboot, use `rbd-preflight leave --wait && reboot`";
     MoveGuestsByHand { guests } Anytime
         "If a guest does not leave by itself, migrate it or shut it down by hand: {guests}";
-    OneNodeAtATime Anytime
-        "let only one node go down at a time";
     InstallProgram { command } Anytime
         "`{command}`";
     InstallMailer Anytime
