@@ -193,6 +193,20 @@ fn a_pending_key_is_named_and_the_advice_fixes_it() {
 }
 
 #[test]
+fn doctor_does_not_replace_the_key_of_a_storage_whose_monhost_is_ignored() {
+    let key = aes(&Lab::shared());
+    let (node, _) =
+        with_keyring(&format!("[client.admin]\n\tcaps mon = \"allow *\"\n\tkey = {key}\n"));
+    node.keyring_check(false);
+    node.write("/etc/pve/storage.cfg", "rbd: ceph-librbd\n\tmonhost=127.0.0.9\n");
+    let told: Value = serde_json::from_str(&node.run(["doctor", "--json"]).stdout).unwrap();
+    let mut checks = told["checks"].as_array().unwrap().iter();
+    let check = checks.find(|check| check["name"] == "key:ceph-librbd").unwrap();
+    assert_eq!(check["remedy"], rbd_preflight::rbd::findings::Code::MonhostDropped.remedy());
+    assert!(!told.to_string().contains("get-key"), "{told:#}");
+}
+
+#[test]
 fn what_pve_itself_refuses_is_told_where_its_check_is_known() {
     let lab = Lab::shared();
     let key = aes(&lab);

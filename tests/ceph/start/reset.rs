@@ -27,13 +27,13 @@ impl Vm {
         vm
     }
 
-    fn qemu_io(&self, requests: &[&str]) -> String {
+    fn qemu_io(&self, requests: &[&str]) {
         let mut command = Command::new("qemu-io");
         command.args(["-f", "raw", &format!("rbd:{}:conf={}", self.spec, self.node.lab.conf())]);
         for request in requests {
             command.args(["-c", request]);
         }
-        succeed(&mut command)
+        succeed(&mut command);
     }
 
     fn snap(&self, verb: &str) {
@@ -61,9 +61,8 @@ fn a_disk_reads_its_data_after_the_last_try_a_rebuild_by_hand_and_a_rollback() {
     let ran = vm.start("45");
     vm.node.lab.rbd(&["object-map", "rebuild", "--no-progress", &vm.spec]);
     vm.snap("rollback");
-    // librbd uses the object map from the first write on.
-    let read = vm.qemu_io(&["write 0 4k", "read -P 7 1M 64k"]);
-    assert!(!read.contains("Pattern verification failed"), "{read}");
+    // librbd uses the object map from the first write on. `qemu-io` fails if it reads other data.
+    vm.qemu_io(&["write 0 4k", "read -P 7 1M 64k"]);
     vm.assert_left_alone(&ran, "it has snapshots");
     vm.assert_left_alone(&vm.start("600"), "it has snapshots");
 }

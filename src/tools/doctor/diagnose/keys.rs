@@ -43,6 +43,8 @@ pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<Docto
     Some(match parts.iter().find_map(|(.., code)| *code) {
         None => check,
         Some(code @ Code::KeyTypeUnsupported) => check.remedy_of(code),
+        // The key would come from the wrong cluster.
+        Some(_) if storage.section.is_monhost_ignored() => check.remedy_of(Code::MonhostDropped),
         Some(code) => {
             let rewrite = rewrite_command(SOURCE, &storage.section, user, true);
             check.remedy_lines(storage, rewrite, |line| format!("{}: {line}", code.remedy()))
