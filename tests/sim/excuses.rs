@@ -23,30 +23,30 @@ const fn excuse(usual: u32, what: &'static str) -> Excuse {
 // Starts: what no tool can prevent. `starts/invariants.rs` explains each.
 pub const OPENED_AFTER_LOOK: Excuse = excuse(2_808, "a client opens an image after the last look");
 pub const TAKEN_FOR_OTHER_RUN: Excuse =
-    excuse(2_507, "a client is taken for another run of the tool");
-pub const FENCED_WITHOUT_WATCH: Excuse = excuse(3_034, "a client without a watch is fenced");
-pub const FENCED_BY_OTHERS: Excuse = excuse(10_969, "QEMU or Proxmox VE fences a living client");
+    excuse(2_506, "a client is taken for another run of the tool");
+pub const FENCED_WITHOUT_WATCH: Excuse = excuse(3_035, "a client without a watch is fenced");
+pub const FENCED_BY_OTHERS: Excuse = excuse(10_965, "QEMU or Proxmox VE fences a living client");
 pub const MAP_IN_DOUBT: Excuse = excuse(1, "a device is taken for that of a killed run");
-pub const DEVICE_NOT_UNMAPPED: Excuse = excuse(408, "a refused start cannot unmap its device");
+pub const DEVICE_NOT_UNMAPPED: Excuse = excuse(409, "a refused start cannot unmap its device");
 pub const DEVICE_OF_KILLED_RUN: Excuse =
     excuse(1, "a killed run's device on the other node prevents a repair");
 
 // Starts: what we have chosen.
 pub const WATCHERS_UNREAD: Excuse =
-    excuse(2_539, "a start goes on beside a writer it could not read");
+    excuse(2_540, "a start goes on beside a writer it could not read");
 pub const KILLED_BEFORE_LOOK: Excuse =
-    excuse(1_751, "a hook is killed before it has seen a writer");
+    excuse(1_750, "a hook is killed before it has seen a writer");
 pub const IMAGE_UNREAD: Excuse = excuse(4_020, "a start goes on although its disk was never read");
 pub const SHARED_DISK: Excuse = excuse(845, "a second writer gets in by `shared_disks`");
-pub const RESUMED_BACKUP: Excuse = excuse(602, "a second writer gets in by resuming a backup");
+pub const RESUMED_BACKUP: Excuse = excuse(601, "a second writer gets in by resuming a backup");
 pub const BEHIND_NAT: Excuse = excuse(31, "a writer behind NAT is taken for an exited QEMU");
-pub const ONE_LOOK_BY_HA: Excuse = excuse(2_996, "a start by HA fences an owner after one look");
+pub const ONE_LOOK_BY_HA: Excuse = excuse(2_998, "a start by HA fences an owner after one look");
 pub const ONE_LOOK_BY_READER: Excuse = excuse(1_695, "a start that only reads takes one look");
 pub const ONE_LOOK_IN_A_HURRY: Excuse = excuse(502, "a start that is short of time takes one look");
 pub const ONE_LOOK_IN_TROUBLE: Excuse =
-    excuse(2_333, "a start that meets a failure or a migration takes one look");
+    excuse(2_335, "a start that meets a failure or a migration takes one look");
 pub const ONE_LOOK_LEFT_TO_QEMU: Excuse =
-    excuse(7_330, "a start takes one look at an image in use, or at an owner with its own address");
+    excuse(7_333, "a start takes one look at an image in use, or at an owner with its own address");
 pub const OTHER_IMAGES_UNSEEN: Excuse =
     excuse(280, "a start by HA misses an owner's watch on another guest's image");
 pub const LOCK_BESIDE_READER: Excuse = excuse(531, "a lock is broken beside a reader");
@@ -58,20 +58,20 @@ pub const REPAIR_LEFT_OUT: Excuse =
 pub const UNKNOWN_READER: Excuse = excuse(10_492, "a safe start is refused for an unknown reader");
 
 // Boots. `boots/invariants.rs` explains each.
-pub const TRIES_USED_UP: Excuse = excuse(1_930, "a guest stays down after its last try");
-pub const OUT_OF_TIME: Excuse = excuse(242, "a guest stays down after a short `late_start`");
+pub const TRIES_USED_UP: Excuse = excuse(1_616, "a guest stays down after its last try");
+pub const OUT_OF_TIME: Excuse = excuse(416, "a guest stays down after a short `late_start`");
 pub const DISK_STAYS_IN_USE: Excuse =
-    excuse(2_862, "a guest stays down because its disk is in use");
-pub const HELD_BACK: Excuse = excuse(351, "a guest stays down because another may need its disk");
+    excuse(2_750, "a guest stays down because its disk is in use");
+pub const HELD_BACK: Excuse = excuse(301, "a guest stays down because another may need its disk");
 pub const NO_ROUTE: Excuse =
     excuse(0, "a guest stays down whose script has not opened its storage");
-pub const SCRIPT_SAYS_NO: Excuse = excuse(9_000, "a guest stays down because its script says no");
+pub const SCRIPT_SAYS_NO: Excuse = excuse(2_034, "a guest stays down because its script says no");
 pub const SCRIPT_CANNOT_RUN_TWICE: Excuse =
-    excuse(9_000, "a guest stays down because its script cannot run twice");
+    excuse(2_772, "a guest stays down because its script cannot run twice");
 pub const SHORT_OUTAGE_MISSED: Excuse = excuse(0, "a guest fails in an outage too short to notice");
-pub const OTHER_FAULT: Excuse = excuse(335, "a guest fails for a reason that is not Ceph");
+pub const OTHER_FAULT: Excuse = excuse(365, "a guest fails for a reason that is not Ceph");
 pub const LEFT_TO_HA: Excuse = excuse(0, "a restart by HA fails before the hook");
-pub const NO_HOOK_TO_CALL_OFF: Excuse = excuse(5, "no hook calls off an unwanted start");
+pub const NO_HOOK_TO_CALL_OFF: Excuse = excuse(6, "no hook calls off an unwanted start");
 
 impl Excuse {
     /// Returns how many histories may use it: half as many again as today, and four standard

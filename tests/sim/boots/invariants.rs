@@ -64,10 +64,12 @@ pub struct Outcome {
     pub violations: BTreeSet<String>,
     pub excuses: BTreeSet<Excuse>,
     /// The guests whose pool came back, against which nobody objected, and that had no fault of
-    /// their own; those of them that stayed down; and those that a doubtful config held back.
+    /// their own. Those of them that stayed down are counted by the reason: a doubtful config held
+    /// them back, their own script has failed, or anything else.
     pub guests: u64,
-    pub left_down: u64,
     pub held_back: u64,
+    pub failed_by_script: u64,
+    pub left_down: u64,
     /// From when the first deferred guest's disks could be opened, to its start.
     pub delay: Option<Duration>,
 }
@@ -531,9 +533,12 @@ impl Machine {
             let is_held_back = plan.other_config == Some(OtherConfig::OfUnknownAge);
             if !has_fault && plan.pool.is_some() && !history.is_out_of_time {
                 self.outcome.guests += 1;
-                let count = match is_held_back {
-                    true => &mut self.outcome.held_back,
-                    false => &mut self.outcome.left_down,
+                let count = if is_held_back {
+                    &mut self.outcome.held_back
+                } else if history.was_refused_by_script || history.has_run_script_twice {
+                    &mut self.outcome.failed_by_script
+                } else {
+                    &mut self.outcome.left_down
                 };
                 *count += u64::from(!history.has_ever_run);
             }
@@ -565,16 +570,16 @@ impl Machine {
             };
             // HA gets one more chance, not three.
             let tries = if plan.by_ha { 1 } else { 3 };
-            let verdict = if history.is_out_of_time {
+            let verdict = if history.tries >= tries && history.was_refused_by_script {
+                Ok(excuses::SCRIPT_SAYS_NO)
+            } else if history.tries >= tries && history.has_run_script_twice {
+                Ok(excuses::SCRIPT_CANNOT_RUN_TWICE)
+            } else if history.is_out_of_time {
                 Ok(excuses::OUT_OF_TIME)
             } else if is_in_use {
                 Ok(excuses::DISK_STAYS_IN_USE)
             } else if is_held_back {
                 Ok(excuses::HELD_BACK)
-            } else if history.tries >= tries && history.was_refused_by_script {
-                Ok(excuses::SCRIPT_SAYS_NO)
-            } else if history.tries >= tries && history.has_run_script_twice {
-                Ok(excuses::SCRIPT_CANNOT_RUN_TWICE)
             } else if history.tries >= tries {
                 Ok(excuses::TRIES_USED_UP)
             } else {

@@ -44,6 +44,7 @@ fn play(scheduler: &mut Scheduler, seed: u64, is_traced: bool) -> Outcome {
 fn no_history_breaks_an_invariant() {
     let mut scheduler = Scheduler::default();
     let (mut guests, mut left_down, mut held_back, mut delays) = (0, 0, 0, Vec::new());
+    let mut failed_by_script = 0;
     let mut excuses = ExcuseCounts::default();
     let boots = play_all("boots", USUAL_SEEDS, |seed, is_traced| {
         let outcome = play(&mut scheduler, seed, is_traced);
@@ -51,15 +52,17 @@ fn no_history_breaks_an_invariant() {
         guests += outcome.guests;
         left_down += outcome.left_down;
         held_back += outcome.held_back;
+        failed_by_script += outcome.failed_by_script;
         delays.extend(outcome.delay.map(|delay| delay.as_secs_f32()));
         outcome.violations.into_iter().collect()
     });
     delays.sort_by(f32::total_cmp);
     let median = delays.get(delays.len() / 2).copied().unwrap_or_default();
     println!(
-        "Of {guests} guests that only needed Ceph, {left_down} stayed down, and {held_back} were \
-            held back for a shared disk. The first deferred guest started {median:.1} s after its \
-            disks were ready (median of {}).",
+        "Of {guests} guests that only needed Ceph, {held_back} were held back for a shared disk, \
+            {failed_by_script} stayed down because of their own script, and {left_down} for \
+            another reason. The first deferred guest started {median:.1} s after its disks were \
+            ready (median of {}).",
         delays.len()
     );
     // The invariants also hold for a tool that is slow, or a simulation that defers nothing.
