@@ -126,7 +126,14 @@ fn an_image_that_waits_for_one_osd_says_for_which() {
     let expected = format!("is waiting for osd.{first} on pve{}", first + 1);
     assert!(summary.contains(&expected), "{summary}");
     let command = finding(&report, "osds-silent")["remedy"]["commands"][0].as_str().unwrap();
-    assert_eq!(paste(&node, command).code, 0, "the others have the data too: {command}");
+    // The manager makes a pool of its own soon after it starts. Until an OSD has reported that
+    // pool's group, Ceph gives neither a yes nor a no.
+    let mut code = libc::EAGAIN;
+    wait_until("the manager knows every group", HANG, || {
+        code = paste(&node, command).code;
+        code != libc::EAGAIN
+    });
+    assert_eq!(code, 0, "the others have the data too: {command}");
     assert_recovers(&node, vmid);
 
     // Data that was written while two hosts were down exists only on the third, which then goes
