@@ -194,13 +194,13 @@ def start(vmid: int, conf: Config, paused: bool = False) -> None:
     command = ["qemu-system-x86_64", "-accel", "tcg", "-m", "16", "-nodefaults", "-display", "none", "-daemonize"]
     command += ["-bios", pve.at("/fakes.rom"), "-debugcon", f"file:{pve.at(f'/run/lab-guest.{vmid}')}"]
     command += ["-chardev", f"socket,id=qmp,path={run}/{vmid}.qmp,server=on,wait=off", "-mon", "chardev=qmp,mode=control"]
-    command += ["-pidfile", f"/var/run/qemu-server/{vmid}.pid"]
-    # Ceph 20.2.4 no longer knows `auth_supported`. Every release knows the option that replaces it.
-    command += [option.replace(":auth_supported=", ":auth_client_required=") for option in disk_options(conf)]
+    command += ["-pidfile", f"/var/run/qemu-server/{vmid}.pid", *disk_options(conf)]
     if paused:
         command.append("-S")
     for volume in saved:
         command += ["-drive", f"file={volume.path()},if=none,format=raw,readonly=on"]
+    # Ceph 20.2.4 no longer knows `auth_supported`. Every release knows the option that replaces it.
+    command = [word.replace(":auth_supported=", ":auth_client_required=") for word in command]
     # A VM is known by the path of its pid file, so QEMU gets the tree's /run.
     with_run = ["unshare", "--mount", "sh", "-euc", 'mount --bind "$0" /run; exec "$@"', pve.at("/run")]
     if code := subprocess.run([*with_run, *command], check=False).returncode:
