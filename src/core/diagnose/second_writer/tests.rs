@@ -392,6 +392,29 @@ fn shared_disks_counts_for_the_named_disk_without_exclusive_lock() {
 }
 
 #[test]
+fn a_listed_disk_with_exclusive_lock_is_told_once_why_shared_disks_does_not_apply() {
+    let explained = |case: &Case| {
+        let mut findings = case.findings();
+        findings.retain(|it| it.detail.contains("`shared_disks` does not apply"));
+        Vec::from_iter(findings.iter().map(|it| it.code))
+    };
+    let unlisted = Case::new().with(|it| it.disk()["shared_with"] = json!([517]));
+    let listed = unlisted.with(|it| it.settings = "guests: {516: {shared_disks: [scsi0]}}");
+    assert_eq!(explained(&listed), [Code::InUseElsewhere]);
+    let unused = listed.with(|it| it.watched_by(&[]));
+    assert_eq!(explained(&unused), [Code::ImageShared]);
+
+    assert_eq!(explained(&unlisted), []);
+    assert_eq!(explained(&listed.with(Case::without_lock_feature)), []);
+    let other_fault = unused.with(|it| {
+        it.disk()["shared_with"] = json!([]);
+        it.image()["flags"]["known"]["object_map_invalid"] = json!(true);
+    });
+    assert!(other_fault.finding(Code::ObjectMapInvalid).is_some());
+    assert_eq!(explained(&other_fault), []);
+}
+
+#[test]
 fn two_vms_share_a_device_unless_both_write() {
     let process = json!({ "pid": 40, "command": "kvm", "guest": 517 });
     let held = Case::held_by(&json!({ "process": { "device": "rbd0", "process": process } }));

@@ -87,6 +87,21 @@ fn no_change_is_begun_while_the_process_ends_or_after_the_time_for_changes() {
 }
 
 #[test]
+fn a_change_without_time_is_left_to_repair_unless_it_is_a_reset() {
+    let report = |urgency| {
+        let (world, policy) = (Scripted::always(sample_survey()), before_start());
+        world.sleep(policy.settings.deadline);
+        let (planned, source) = ([action("a", REBUILD)], RepairFindings(&policy));
+        let mut check = CheckProgress::default();
+        let mut run = world.new_run(&policy);
+        run.change_when_due(&planned, &source, urgency, None, &mut check).remove(0).result
+    };
+    let left_to_repair = ActionResult::withheld(Advice::RepairMakesIt.text());
+    assert_eq!(report(Urgency::Optional(seconds(1))), left_to_repair);
+    assert_eq!(report(Urgency::Reset(seconds(1))), ActionResult::withheld(NO_TIME_FOR_RESET));
+}
+
+#[test]
 fn noshare_is_added_after_the_deadline_too_until_the_process_ends() {
     let policy = before_start().on(Trigger::AfterStop);
     let late = || {
