@@ -405,7 +405,11 @@ fn a_listed_disk_with_exclusive_lock_is_told_once_why_shared_disks_does_not_appl
     assert_eq!(explained(&unused), [Code::ImageShared]);
 
     assert_eq!(explained(&unlisted), []);
-    assert_eq!(explained(&listed.with(Case::without_lock_feature)), []);
+    let process = json!({ "pid": 40, "command": "dd" });
+    let held = Case::held_by(&json!({ "process": { "device": "rbd0", "process": process } }));
+    let held = Case { settings: listed.settings, ..held }.with(Case::without_lock_feature);
+    assert!(held.finding(Code::MappingBusy).is_some());
+    assert_eq!(explained(&held), []);
     let other_fault = unused.with(|it| {
         it.disk()["shared_with"] = json!([]);
         it.image()["flags"]["known"]["object_map_invalid"] = json!(true);
