@@ -192,9 +192,11 @@ impl Lab {
         succeed(&mut self.limited("rbd", arguments))
     }
 
-    /// Runs `rbd`, which may fail.
+    /// Runs `rbd`, which may fail. Its log is switched off, because another thread writes that,
+    /// sometimes into the middle of the error message.
     pub fn try_rbd(&self, arguments: &[&str]) -> Output {
-        self.limited("rbd", arguments).output().unwrap()
+        let no_log = ["--log-to-stderr=false", "--err-to-stderr=false"];
+        self.limited("rbd", arguments).args(no_log).output().unwrap()
     }
 
     /// Runs `ceph`, which must succeed.
