@@ -15,7 +15,8 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 /// Each case creates a fault, runs the commands shown for it, and checks again.
-/// `tests/unit/proofs.rs` lists which case covers which finding.
+/// `tests/unit/proofs.rs` lists which case covers which finding. The cases run side by side, so
+/// they lift the time limits: a guard whose check runs out of time refuses.
 const RUNS: &[(&str, fn())] = &[
     ("a_guest_whose_saved_memory_is_gone_boots", a_guest_whose_saved_memory_is_gone_boots),
     ("an_image_comes_back_from_the_trash", an_image_comes_back_from_the_trash),
@@ -192,6 +193,7 @@ pub fn cure(node: &Node, vmid: u32, code: Code) -> Value {
 /// Returns a node on the shared lab cluster, with a healthy guest whose disk QEMU opens itself.
 fn healthy() -> (Node, u32, String) {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.lift_time_limits();
     node.keyring_check(false);
     (node, vmid, spec)
 }
@@ -392,6 +394,7 @@ fn a_storage_gets_a_user_with_a_key_of_another_type() {
     let lab = Lab::own(&[]);
     lab.ceph(&["mon", "set", "auth_allowed_ciphers", "aes256k"]);
     let (node, vmid) = (Node::on(lab), new_vmid());
+    node.lift_time_limits();
     node.keyring_check(false);
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
@@ -466,6 +469,7 @@ pub fn lab_without_cephx() -> Lab {
 /// Authentication is disabled, but Proxmox VE offers a key as long as the storage has a keyring.
 fn without_cephx_the_keyring_is_moved_away() {
     let (node, vmid) = (Node::on(lab_without_cephx()), new_vmid());
+    node.lift_time_limits();
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
     let found = cure(&node, vmid, Code::ClusterAuthFailed);
@@ -510,6 +514,7 @@ fn qemu_is_told_of_the_keyring() {
 /// Uses its own Ceph cluster, because all of these faults affect the whole cluster.
 fn what_concerns_the_whole_cluster() {
     let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
+    node.lift_time_limits();
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
     for who in ["global", "client"] {
@@ -568,6 +573,7 @@ fn what_concerns_the_whole_cluster() {
 /// commands.
 fn features_and_object_maps_are_changed_by_hand() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,deep-flatten,journaling");
+    node.lift_time_limits();
     node.write(
         "/etc/rbd-preflight/config.yaml",
         "change: { features: false, journaling: false, object_map: false }\n",
@@ -648,6 +654,7 @@ fn the_test_of_advice_never_runs_a_command_that_changes_something() {
 
 fn a_demoted_image_is_promoted() {
     let (node, vmid, spec) = Node::with_mirrored_vm();
+    node.lift_time_limits();
     node.lab.rbd(&["mirror", "image", "demote", &spec]);
     cure(&node, vmid, Code::ImageNonPrimary);
 }
@@ -719,6 +726,7 @@ fn a_persistent_cache_elsewhere_is_named() {
 
 fn a_clone_is_flattened() {
     let (node, vmid) = (Node::new(), new_vmid());
+    node.lift_time_limits();
     let parent = format!("rbd/base-{vmid}-disk-0");
     node.lab.rbd(&["create", &parent, "--size", "8M", "--data-pool", "pool2"]);
     node.lab.rbd(&["snap", "create", &format!("{parent}@s"), "--no-progress"]);

@@ -128,6 +128,7 @@ fn journaling_is_not_turned_off_if_the_mirroring_cannot_be_read() {
 #[test]
 fn a_migration_whose_state_cannot_be_read_is_not_taken_for_finished() {
     let (node, vmid, spec) = Node::with_vm("layering");
+    node.lift_time_limits();
     node.lab.rbd(&["migration", "prepare", &spec]);
     let report = check_with_failing(&node, vmid, "rbd_migration_status", "read the migration");
     node.lab.rbd(&["migration", "abort", &spec, "--no-progress"]);

@@ -133,6 +133,7 @@ fn mirrored_by_journal_and_demoted() {
 #[test]
 fn image_migrating() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    node.lift_time_limits();
     node.lab.rbd(&["migration", "prepare", &spec, &spec]);
     let report = assert_found(&node, vmid, "image-migrating", "blocker", 3);
     assert_eq!(report["actions"], serde_json::json!([]));

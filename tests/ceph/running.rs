@@ -16,6 +16,7 @@ const KEYRING: &str = "/etc/pve/priv/ceph/ceph-librbd.keyring";
 #[test]
 fn advice_for_a_running_guest_costs_it_no_record() {
     let node = Node::on(Lab::own(&["--watch-timeout", "10"]));
+    node.lift_time_limits();
     node.keyring_check(false);
     let prepare = |node: &Node, image: &str| {
         if image.ends_with("-disk-0") {

@@ -108,6 +108,12 @@ impl Node {
         self.write(absolute, &(old + text));
     }
 
+    /// Gives the tool all the time it needs, for tests of something else whose checks can outlast
+    /// `connect_timeout` on a busy machine. The node's own settings still override this.
+    pub fn lift_time_limits(&self) {
+        self.write("/etc/pve/rbd-preflight.yaml", PATIENT);
+    }
+
     /// Writes a VM's config on this node.
     pub fn vm(&self, vmid: u32, config: &str) {
         self.write(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), config);
