@@ -20,6 +20,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 
+const QEMU: &str = "qemu-system-x86_64";
+
+/// The prefix for a client that is to die. To leave room for such a stack, Linux puts its memory
+/// far below that of other processes. Otherwise its watch's cookie may lie in a live process by
+/// chance, and the tool then rightly waits for that watch.
+const AT_OWN_ADDRESSES: &str = "prlimit --stack=unlimited";
+
 /// A VM whose disks QEMU opens itself. The guest writes to each.
 struct Vm<'a> {
     node: &'a Node,
@@ -67,8 +74,8 @@ impl<'a> Vm<'a> {
         said
     }
 
-    /// Runs QEMU with further options; returns whether it has started.
-    fn run_qemu(&self, options: &str) -> bool {
+    /// Runs QEMU with this command; returns whether it has started.
+    fn run_qemu(&self, command: &str) -> bool {
         let (conf, keyring) = (self.node.lab.conf(), self.node.lab.keyring("admin"));
         let url = |image| format!("rbd:{image}:conf={conf}:id=admin:keyring={keyring}");
         let mut qemu = Command::new("unshare");
@@ -77,8 +84,13 @@ impl<'a> Vm<'a> {
             .args([&format!("{TOOLS}/run"), &self.vmid.to_string(), rom()])
             .args(["drive", "none", "default"])
             .args(self.images.iter().map(url))
-            .env("LAB_QEMU", format!("qemu-system-x86_64 {options}"));
+            .env("LAB_QEMU", command);
         qemu.output().unwrap().status.success()
+    }
+
+    /// Runs a QEMU that opens the disks and then exits.
+    fn run_failing_qemu(&self) {
+        assert!(!self.run_qemu(&format!("{AT_OWN_ADDRESSES} {QEMU} -device no-such-device")));
     }
 
     fn pid_file(&self) -> std::path::PathBuf {
@@ -88,7 +100,7 @@ impl<'a> Vm<'a> {
     /// Starts the VM as Proxmox VE does, and returns the output of the pre-start hook.
     fn start(&mut self) -> String {
         let before = self.hook("pre-start");
-        assert!(before.code == 0 && self.run_qemu(""), "{before:?}");
+        assert!(before.code == 0 && self.run_qemu(QEMU), "{before:?}");
         let pid = std::fs::read_to_string(self.pid_file()).unwrap().trim().parse().unwrap();
         self.qemu = Some(pid);
         show_process(self.node, pid, pid);
@@ -99,7 +111,8 @@ impl<'a> Vm<'a> {
 
     fn fail_to_start(&self) {
         let before = self.hook("pre-start");
-        assert!(before.code == 0 && !self.run_qemu("-device no-such-device"), "{before:?}");
+        assert!(before.code == 0, "{before:?}");
+        self.run_failing_qemu();
     }
 
     /// `start` must give up without waiting. The guest's own hookscript simulates a QEMU that
@@ -107,7 +120,7 @@ impl<'a> Vm<'a> {
     fn fail_twice_without_hook(&self) {
         let (vmid, conf) = (self.vmid, self.node.lab.conf());
         let script = format!(
-            "#!/usr/bin/python3\nimport os, rados, rbd\n\
+            "#!/usr/bin/env -S {AT_OWN_ADDRESSES} /usr/bin/python3\nimport os, rados, rbd\n\
             cluster = rados.Rados(conffile='{conf}'); cluster.connect()\n\
             image = rbd.Image(cluster.open_ioctx('rbd'), 'vm-{vmid}-disk-0'); os._exit(1)\n"
         );
@@ -276,7 +289,7 @@ fn mode_report_knows_the_watches_of_failed_starts() {
         for failures in 1..=3 {
             let said = hook();
             assert!(said.contains("would have done nothing"), "{settings}{said}");
-            assert!(!vm.run_qemu("-device no-such-device"));
+            vm.run_failing_qemu();
             assert_eq!(vm.clients().len(), failures);
             assert_eq!(heading(&node, vmid), ("its disks are ready".to_owned(), 0), "{settings}");
         }
@@ -292,7 +305,7 @@ fn mode_report_knows_the_watches_of_failed_starts() {
 fn without_the_hook_the_first_line_has_the_cause_of_the_failed_start() {
     let node = Node::on(Lab::own(&["--watch-timeout", "900"]));
     let vm = Vm::new(&node);
-    assert!(!vm.run_qemu("-device no-such-device"));
+    vm.run_failing_qemu();
     // A real node always has daemons that have librados loaded.
     let daemon = open_by_script(&node, &Vm::new(&node).images[0]);
     let cause = "kvm: -device no-such-device: 'no-such-device' is not a valid device model name";
@@ -364,7 +377,7 @@ fn a_frozen_owner_never_writes_beside_the_next_qemu() {
 
     let mut new = Vm { node: &node, vmid: old.vmid, images: old.images.clone(), qemu: None };
     let hook = new.hook("pre-start");
-    assert!(hook.code == 0 && new.run_qemu("-S"), "{hook:?}");
+    assert!(hook.code == 0 && new.run_qemu(&format!("{QEMU} -S")), "{hook:?}");
     new.qemu = std::fs::read_to_string(new.pid_file()).unwrap().trim().parse().ok();
     old.signal(Signal::SIGCONT);
     wait_until("the old guest tries to write", HANG, || {
