@@ -1,6 +1,6 @@
 //! Provokes each finding with its real cause on a real Ceph, and checks that the binary reports it.
 
-use crate::common::node::{DEFAULT, Node, PATIENT, codes, finding, new_vmid};
+use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
 use crate::common::{HANG, Lab, wait_until};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::stat::Mode;
@@ -145,7 +145,7 @@ fn image_migrating() {
 fn parents_gone_unsupported_or_too_many() {
     let (node, vmid) = (Node::new(), new_vmid());
     // Ancestors are read one after the other, which on a busy machine outlasts `connect_timeout`.
-    node.write("/etc/rbd-preflight/config.yaml", PATIENT);
+    node.lift_time_limits();
     // 17 ancestors: each generation is a clone of the previous one.
     let generation = |n: usize| format!("rbd/base-{vmid}-disk-{n}");
     node.image(&generation(0), DEFAULT);
