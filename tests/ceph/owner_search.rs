@@ -2,7 +2,7 @@
 //! watch. `src/read/owner_search/tests.rs` shows that an incomplete one gets no owner fenced.
 
 use crate::ceph_facts::facts;
-use crate::common::node::{DEFAULT, Node, PATIENT, new_vmid};
+use crate::common::node::{DEFAULT, Node, new_vmid};
 use crate::common::{HANG, Lab, executable, spec, succeed, unique};
 use crate::lock_break::IdleClient;
 use crate::repair::{KERNEL_COOKIE, TWO_IMAGES};
@@ -35,7 +35,7 @@ impl LivingOwner {
         node.image(&disk, DEFAULT);
         node.image(&other, DEFAULT);
         node.vm(vmid, &format!("scsi0: ceph-librbd:{disk}\n"));
-        node.write("/etc/rbd-preflight/config.yaml", PATIENT);
+        node.lift_time_limits();
         let id = facts(&node.lab, &spec(&disk)).id;
         let mut python = Command::new("/usr/bin/python3");
         python.args(["-c", TWO_IMAGES, &node.lab.conf(), &id, &other, KERNEL_COOKIE]);
