@@ -22,9 +22,9 @@ use std::process::{Child, Command, Stdio};
 
 const QEMU: &str = "qemu-system-x86_64";
 
-/// The prefix for a client that is to die. To leave room for such a stack, Linux puts its memory
-/// far below that of other processes. Otherwise its watch's cookie may lie in a live process by
-/// chance, and the tool then rightly waits for that watch.
+/// Runs a client whose watch outlives it. To leave room for an unlimited stack, Linux puts its
+/// memory far below that of other processes. Otherwise the watch's cookie may fit a live process by
+/// chance, and the tool would wait for that watch.
 const AT_OWN_ADDRESSES: &str = "prlimit --stack=unlimited";
 
 /// A VM whose disks QEMU opens itself. The guest writes to each.
