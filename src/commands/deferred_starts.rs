@@ -96,7 +96,7 @@ fn name_unchecked_guests(root: &Root) {
 /// Returns the stopped guests that should be running, once the user has confirmed their start.
 fn choose_guests(files: &NodeFiles, now: Duration, yes: bool) -> Result<Vec<u32>> {
     let mut chosen = Vec::new();
-    for (vmid, objection) in NodeReading::read_with_qemus(files)?.startable(now) {
+    for (vmid, objection) in NodeReading::read_with_qemus(files)?.startable(files, now) {
         match objection {
             Some(close_reason) => say("", &closed_line(vmid, &close_reason)),
             None => chosen.push(vmid),

@@ -1,11 +1,12 @@
 //! The real node's files as [`crate::flow`] reads them, with the settings applied.
 
 use crate::facts::boot::{GuestFacts, HaState, TaskFacts};
+use crate::facts::claims::DeviceMount;
 use crate::flow::deferred_starts::ledger::{HookNote, Ledger};
 use crate::flow::deferred_starts::node_reading::{NodeReading, apply_settings};
 use crate::flow::world::{BootStatus, NodeReader};
 use crate::journal::deferred_starts::{read_ledger, read_notes, service_runs};
-use crate::read::deferred_starts::{read_guests, silent_vms};
+use crate::read::deferred_starts::{read_guests, read_mounts, silent_vms};
 use crate::read::pve::task_log::Tasks;
 use crate::read::settings::load_readable_settings;
 use crate::sys::pmxcfs::read_without_outage;
@@ -74,6 +75,7 @@ impl NodeReader for NodeFiles {
                 let storages = guest.disks.iter().map(|disk| &disk.storage);
                 apply_settings(facts, &settings.for_guest(guest.vmid, storages));
                 if hand_backs.contains_key(&guest.vmid) {
+                    facts.starts_unattended = true;
                     (facts.should_run, facts.ha) = (true, Some(HaState::Active));
                 }
             })
@@ -82,6 +84,10 @@ impl NodeReader for NodeFiles {
 
     fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32> {
         silent_vms(&self.root, vmids)
+    }
+
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+        read_mounts(&self.root, devices)
     }
 
     fn ledger(&self) -> Result<Ledger> {

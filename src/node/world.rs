@@ -26,7 +26,7 @@ use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use anyhow::Result;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub struct RealWorld {
@@ -40,6 +40,13 @@ pub struct RealWorld {
 impl RealWorld {
     pub fn new(root: &Root, say: fn(&str)) -> Self {
         Self { files: NodeFiles::new(root), say, last_error: RefCell::default() }
+    }
+
+    /// Returns the guests that have their own hookscript, as far as that can be read.
+    fn guests_with_script(&self) -> BTreeSet<u32> {
+        let mut guests = self.files.guests().unwrap_or_default();
+        guests.retain(|_, guest| guest.claims.script.is_some());
+        guests.into_keys().collect()
     }
 }
 
@@ -138,7 +145,8 @@ impl World for RealWorld {
                     .for_each(|(vmid, close_reason)| say(&closed_line(*vmid, close_reason)));
                 let given_up: Vec<_> = closed.iter().filter(|it| it.1.needs_attention()).collect();
                 if !given_up.is_empty() {
-                    mail_root(root, |node, to| given_up_mail(node, to, &given_up));
+                    let with_script = self.guests_with_script();
+                    mail_root(root, |node, to| given_up_mail(node, to, &given_up, &with_script));
                 }
             }
             FlowEvent::Finished(status, was_mailed) => {

@@ -3,10 +3,15 @@
 use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::facts::boot::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
+use crate::facts::claims::{Claims, DeviceMount};
 use crate::facts::krbd::Mapping;
+use crate::facts::krbd::holders::Holder;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{Disk, DiskUsage, Guest};
+use crate::journal::own_script::read_success;
+use crate::read::krbd::holders::read_holders;
 use crate::read::krbd::sysfs;
+use crate::read::pve::claims::read_claims;
 use crate::read::pve::config::parse_config;
 use crate::read::pve::ha::{self, StartMethod};
 use crate::read::pve::load::Index;
@@ -72,16 +77,24 @@ pub fn read_guests(
                 && !mapping.made_at.is_some_and(|at| tasks.was_working_on(&logs, vmid, at))
         };
         let others = specs.iter().flat_map(|spec| index.naming(spec)).map(|(other, _)| other);
-        let others =
-            others.filter(|it| it.vmid != vmid && !load(it).is_ok_and(|it| should_run(&it)));
-        let sharer = |other: &GuestFile| DiskSharer {
-            vmid: other.vmid,
-            runs: runs(other),
-            written: tasks.written_since_last_start(vmid, &root.path(&other.file)),
+        let mut sharers = Vec::new();
+        for other in others.filter(|other| other.vmid != vmid) {
+            let starts_unattended = load(other).is_ok_and(|other| should_run(&other));
+            let written = match starts_unattended {
+                true => None,
+                false => tasks.written_since_last_start(vmid, &root.path(&other.file)),
+            };
+            let runs = runs(other);
+            sharers.push(DiskSharer { vmid: other.vmid, starts_unattended, runs, written });
+        }
+        let claims = match guest.template {
+            true => Claims::default(),
+            false => read_claims(root, &file, &storages).unwrap_or_default(),
         };
         let mut facts = GuestFacts {
             order: startup_order(root, &file).unwrap_or(u32::MAX),
             is_on_ceph: !guest.disks.is_empty(),
+            starts_unattended: should_run(&guest),
             should_run: should_run(&guest),
             may_be_deferred: true,
             ha: managed.contains_key(&vmid).then(|| match is_ha_armed {
@@ -95,8 +108,18 @@ pub fn read_guests(
             }),
             has_process: runs(&file),
             mapped: mappings.iter().find(is_foreign).map(|mapping| mapping.id),
-            sharers: others.map(sharer).collect(),
+            sharers,
+            claims,
+            edited: tasks.written_in_this_boot(&root.path(&file.file)),
+            script_ended: read_success(root, vmid).map(|success| success.at),
         };
+        let may_be_stopped = !facts.has_process || facts.lock == Some(ConfigLock::Backup);
+        if facts.edited.is_some()
+            && may_be_stopped
+            && tasks.was_written_in_backup(&logs, vmid, &root.path(&file.file))
+        {
+            facts.edited = None;
+        }
         adjust(&guest, &mut facts);
         guests.insert(vmid, facts);
     }
@@ -110,6 +133,41 @@ pub fn silent_vms(root: &Root, vmids: &[u32]) -> BTreeSet<u32> {
     vmids.retain(|vmid| !matches!(find_guest(root, *vmid), Ok(Some(it)) if it.kind == Kind::Lxc));
     let answers = io_error_status::read_all(root, &vmids).into_iter();
     answers.filter(|(_, answer)| answer.known().is_none()).map(|(vmid, _)| vmid).collect()
+}
+
+/// Returns the mounts and swap spaces on each guest's devices. Open files and unused stacked
+/// devices are left out, because multipathd and LVM leave those. A scan that fails finds nothing.
+pub fn read_mounts(
+    root: &Root,
+    devices: &BTreeMap<u32, Vec<&str>>,
+) -> BTreeMap<u32, Vec<DeviceMount>> {
+    let mut names = Vec::new();
+    for (&vmid, paths) in devices {
+        names.extend(paths.iter().map(|path| (vmid, path.trim_start_matches("/dev/").to_owned())));
+    }
+    let all_users = read_holders(root, &names).unwrap_or_else(|failure| {
+        log::warn!("it is not known whether the guests' devices are mounted: {failure}");
+        BTreeMap::new()
+    });
+    let mut mounts = BTreeMap::new();
+    for (vmid, users) in all_users {
+        mounts.insert(vmid, users.holders.iter().filter_map(as_mount).collect());
+    }
+    mounts
+}
+
+fn as_mount(holder: &Holder) -> Option<DeviceMount> {
+    let (directory, guest) = match holder {
+        Holder::Mount { at, .. } => (Some(at.clone()), holder.guest().or(container_of(at))),
+        Holder::Swap { .. } => (None, None),
+        _ => return None,
+    };
+    Some(DeviceMount { device: holder.device().to_owned(), directory, guest })
+}
+
+/// Returns the container for which Proxmox VE mounts volumes in this directory.
+fn container_of(directory: &str) -> Option<u32> {
+    directory.strip_prefix("/var/lib/lxc/")?.split('/').next()?.parse().ok()
 }
 
 /// `startup: order=2,up=30`, or `startup: 2,up=30`.

@@ -7,7 +7,7 @@ use crate::flow::world::BootStatus;
 use crate::rbd::findings::{Advice, Code};
 use crate::report::layout::{first_clause, listed};
 use crate::report::mail;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The command that shows the service's log.
@@ -41,6 +41,18 @@ pub fn why_not_started(close_reason: &CloseReason) -> String {
         CloseReason::Mapped(id) => {
             format!("one of its disks is mapped at /dev/rbd{id}, not by Proxmox VE")
         }
+        CloseReason::Mounted { device, directory: Some(directory) } => {
+            format!(
+                "one of its disks is in use on the host: /dev/{device} is mounted at {directory}"
+            )
+        }
+        CloseReason::Mounted { device, directory: None } => {
+            format!("one of its disks is in use on the host: /dev/{device} is swap space")
+        }
+        CloseReason::Rival(other) => format!(
+            "guest {other}, which has the same hookscript or PCI device, was started in the \
+                meantime"
+        ),
         CloseReason::InUse => "another client keeps one of its disks open".to_owned(),
         CloseReason::Failed(Some(error)) => format!("its start keeps failing: {error}"),
         CloseReason::Failed(None) => "Proxmox VE was asked to start it, and did not".to_owned(),
@@ -142,20 +154,30 @@ pub fn finished_mail(node: &str, to: &str, summary: &str) -> String {
     mail::short(node, to, "no guest is waiting for Ceph any more", &format!("{summary}."), LOG)
 }
 
-/// The mail about guests that the service has given up on.
-pub fn given_up_mail(node: &str, to: &str, guests: &[&(u32, CloseReason)]) -> String {
+/// The mail about guests that the service has given up on. `with_script` are those that have their
+/// own hookscript.
+pub fn given_up_mail(
+    node: &str,
+    to: &str,
+    guests: &[&(u32, CloseReason)],
+    with_script: &BTreeSet<u32>,
+) -> String {
     let subject = match guests {
         [(vmid, _)] => format!("guest {vmid} stays down"),
         _ => format!("{} guests stay down", guests.len()),
     };
-    let each = guests
-        .iter()
-        .map(|(vmid, why)| format!("Guest {vmid} stays down: {}. ", why_not_started(why)));
-    let body = format!(
-        "{}`rbd-preflight check VMID` shows what keeps a guest from starting. {}.",
-        each.collect::<String>(),
-        Advice::StartGuestsThatAreDown.text()
-    );
+    let mut body = String::new();
+    for (vmid, why) in guests {
+        body += &format!("Guest {vmid} stays down: {}. ", why_not_started(why));
+        if matches!(why, CloseReason::Failed(Some(_))) && with_script.contains(vmid) {
+            body += &format!("{}. ", Advice::UndoFirstPreStart.text());
+        }
+        // `check` knows nothing of the other reasons.
+        if matches!(why, CloseReason::Failed(_) | CloseReason::InUse | CloseReason::TimedOut) {
+            body += &format!("{}. ", Advice::CheckForMore { vmid: vmid.to_string() }.text());
+        }
+    }
+    body += &format!("{}.", Advice::StartGuestsThatAreDown.text());
     mail::short(node, to, &subject, &body, LOG)
 }
 

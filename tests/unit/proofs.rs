@@ -699,6 +699,13 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("RemoveOtherSnippet", Nowhere("an administrator removes the file")),
     ("AttachAfterTask", Nowhere(ONLY_SHOWS)),
     ("StartGuestsThatAreDown", Test("ceph/late_start", "a_stopped_bulk_start_stays_stopped")),
+    (
+        "UndoFirstPreStart",
+        Test(
+            "ceph/late_start/own_script",
+            "after_a_long_outage_only_a_script_that_can_run_twice_gets_its_guest_back",
+        ),
+    ),
     ("FixAndStartAgain", Test("ceph/misleading", "the_last_line_of_start_names_the_cause")),
     (
         "StartAfterBackup",

@@ -139,7 +139,7 @@ fn for_every_golden_case_it_agrees_with_mode_repair() {
                 policy.settings.on_error = on_error;
                 policy.settings.watcher_grace = Duration::from_secs(grace);
             }
-            let said = WouldAct::of(survey.clone(), &reporting, true).step;
+            let said = WouldAct::of(survey.clone(), &reporting, true, false).step;
             let done = first_step_of_repair(&survey, &repairing);
             assert_eq!(said, done, "{}, started by {starter}, {on_error}", case.name);
             kinds.insert(discriminant(&said));
@@ -148,11 +148,36 @@ fn for_every_golden_case_it_agrees_with_mode_repair() {
     assert_eq!(kinds.len(), 5, "every kind of step has a case");
 }
 
+#[test]
+fn a_guest_whose_script_has_run_would_not_be_deferred_only_for_lack_of_ceph() {
+    let step = |name: &str, on_error| {
+        let case = cases().into_iter().find(|case| case.name == name).unwrap();
+        let survey = case.survey(&base());
+        let mut policy = case.policy(&survey).on(Trigger::BeforeStart);
+        (policy.starter, policy.settings.on_error) = (Starter::Boot, on_error);
+        WouldAct::of(survey, &policy, true, true).step
+    };
+    for name in ["osds-silent", "cluster-paused", "cluster-full"] {
+        assert_eq!(step(name, OnError::Allow), FirstStep::Nothing, "{name}");
+        assert_eq!(step(name, OnError::Block), FirstStep::Defer, "{name}");
+    }
+    assert_eq!(step("in-use-elsewhere", OnError::Allow), FirstStep::Defer);
+}
+
+/// Such a start would be refused at once if it were not deferred.
+#[test]
+fn a_start_that_also_waits_for_a_client_is_not_left_to_proxmox_ve() {
+    let mut report = would_act_in("cluster-full").report;
+    assert!(report.may_leave_wait_to_pve(&Policy::default()));
+    report.findings.extend(would_act_in("in-use-elsewhere").report.findings);
+    assert!(disk_state(&report).is_away() && !report.may_leave_wait_to_pve(&Policy::default()));
+}
+
 fn would_act_in(name: &str) -> WouldAct {
     let case = cases().into_iter().find(|case| case.name == name).unwrap();
     let survey = case.survey(&base());
     let policy = case.policy(&survey);
-    WouldAct::of(survey, &policy, true)
+    WouldAct::of(survey, &policy, true, false)
 }
 
 #[test]

@@ -4,6 +4,8 @@
 //! The guest's own script runs first in pre-start, pre-stop and post-stop, and last otherwise. It
 //! has no time limit. If it fails in pre-start, the hook ends the same way and checks nothing.
 //! If it has succeeded there, the later tries of one `start` command skip it ([`own_script`]).
+//! Its yes does not outlast the start of another guest with the same disk, which is then a reason
+//! to refuse ([`Ending::refusal_for_other_guest`]).
 //!
 //! After that, it matters whether a check has found a reason to refuse the start, which no later
 //! check has seen gone ([`Ending::set_reasons`]).
@@ -54,6 +56,7 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::flow::deadlines::UNTIL_SETTINGS;
 use crate::plan::start_output::SCRIPT_SKIPPED;
+use crate::plan::tries::ScriptSuccess;
 use crate::rbd::findings::Code;
 use crate::report::layout::listed;
 use crate::settings::policy::Policy;
@@ -120,8 +123,8 @@ struct State {
     risks: BTreeSet<Code>,
     /// When the hook's own work began.
     begun: Duration,
-    /// Whether the guest's own script has succeeded in this pre-start.
-    has_script_run: bool,
+    /// The success of the guest's own script that this pre-start relies on.
+    script_success: Option<ScriptSuccess>,
     watchdog: Option<Watchdog>,
 }
 
@@ -150,7 +153,7 @@ impl Ending {
                 refusal: None,
                 risks: BTreeSet::new(),
                 begun: since_boot(),
-                has_script_run: false,
+                script_success: None,
                 watchdog: None,
             })),
             unfinished: UnfinishedWork::new(root, *vmid, phase),
@@ -190,8 +193,8 @@ impl Ending {
             return Ok(None);
         };
         let read = read_first();
-        self.run_before_start(&script)?;
-        self.state().has_script_run = true;
+        let success = self.run_before_start(&script)?;
+        self.state().script_success = Some(success);
         Ok(read)
     }
 
@@ -207,7 +210,26 @@ impl Ending {
 
     /// Whether the guest has its own script, and that has agreed to the start.
     pub fn has_script_run(&self) -> bool {
-        self.state().has_script_run
+        self.state().script_success.is_some()
+    }
+
+    /// Refuses the start and says so, if the guest's own script has not seen another guest that
+    /// writes to the same disk. Without the hook's wait, this guest would have run by then.
+    pub fn refusal_for_other_guest(&self) -> Option<Exit> {
+        let success = self.state().script_success.clone()?;
+        if !matches!(self.state().fallback, Fallback::Start(_)) {
+            return None;
+        }
+        let vmid = self.vmid;
+        let other = own_script::started_meanwhile(&self.root, vmid, &success)?;
+        let exit = self.refuse(Exit::Refused);
+        log::info!("guest {vmid}: start refused, because guest {other} has been started");
+        say(&format!(
+            "start refused: guest {other} writes to one of the disks of guest {vmid}, and was \
+                started after {} had been asked; a new start asks that script again",
+            success.script
+        ));
+        Some(exit)
     }
 
     pub fn set_fallback(&self, fallback: Fallback) {
@@ -333,9 +355,11 @@ impl Ending {
         exit_process(if self.is_stop_phase() { exit } else { self.finish(exit) })
     }
 
-    /// Refuses the start and says so, if an earlier check has found a reason that is not yet gone.
+    /// Refuses the start and says so, if an earlier check has found a reason that is not yet gone,
+    /// or if there is a reason that needs no check.
     fn standing_refusal(&self) -> Option<Exit> {
-        let exit = self.state().refusal?;
+        let refusal = self.state().refusal;
+        let Some(exit) = refusal else { return self.refusal_for_other_guest() };
         say("start refused: the problems above are still there, or could not be checked again");
         Some(self.refuse(exit))
     }
@@ -361,23 +385,25 @@ impl Ending {
     }
 
     /// If the script fails, this process ends the same way, so that Proxmox VE sees its status.
-    fn run_before_start(&self, script: &Script) -> Result<()> {
+    fn run_before_start(&self, script: &Script) -> Result<ScriptSuccess> {
         let volid = &script.volid;
-        if own_script::has_succeeded(&self.root, self.vmid, volid) {
+        if let Some(success) = own_script::earlier_success(&self.root, self.vmid, volid) {
             say(&format!("{volid} {SCRIPT_SKIPPED}"));
-        } else {
-            say(&format!("running the guest's earlier hookscript {volid} (pre-start)"));
-            // The guest must not start before the script has agreed, even if this process is
-            // killed.
-            self.verdict_fd.confirm_exit_code();
-            let status = script.run()?;
-            if !status.success() {
-                end_as(status)
-            }
+            self.verdict_fd.report_own_script_done();
+            return Ok(success);
+        }
+        say(&format!("running the guest's earlier hookscript {volid} (pre-start)"));
+        // The guest must not start before the script has agreed, even if this process is killed.
+        self.verdict_fd.confirm_exit_code();
+        let began = since_boot();
+        let status = script.run()?;
+        if !status.success() {
+            end_as(status)
         }
         self.verdict_fd.report_own_script_done();
-        own_script::note_success(&self.root, self.vmid, volid);
-        Ok(())
+        let success = ScriptSuccess { script: volid.clone(), began, at: since_boot() };
+        own_script::note_success(&self.root, self.vmid, &success);
+        Ok(success)
     }
 
     fn with_own_script(&self, run: impl FnOnce(&Script) -> Result<()>) -> Exit {

@@ -1,15 +1,20 @@
 //! Finds the guest's own hookscript, says whether it has to run in this pre-start
-//! ([`ScriptSuccess`]), and what to do if it is missing.
+//! ([`ScriptSuccess`]), whether its answer still holds, and what to do if it is missing.
 
 use crate::base::quote::quoted;
-use crate::base::reading::error_text;
+use crate::base::reading::{Failure, error_text};
 use crate::change::hook::own_script::{OwnScript, Script};
 use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
 use crate::facts::pve::our_snippet::ours;
+use crate::flow::deadlines::{LAST_LOOK, SCRIPT_ANSWER_HOLDS};
+use crate::flow::deferred_starts::rivals::started_since_script;
+use crate::flow::world::NodeReader;
 use crate::journal::own_script::{read_success, remove_success, write_success};
+use crate::node::files::NodeFiles;
 use crate::plan::tries::{RUN_SCRIPT_AGAIN, ScriptSuccess};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
+use crate::read::ceph::deadline;
 use crate::read::pve::load::load;
 use crate::read::pve::node::node_name;
 use crate::read::pve::start_trigger::start_command_began;
@@ -30,24 +35,40 @@ pub fn find_script(own_script: &OwnScript, wait: &PmxcfsWait<'_>) -> Result<Opti
     wait.for_own_script(|| own_script.locate(&volid))
 }
 
-/// Whether this is a try of `start`, and the script has succeeded since that command began. That
-/// does not count in the try in which `start` wants the script to run again.
-pub fn has_succeeded(root: &Root, vmid: u32, script: &str) -> bool {
+/// Returns the script's success if this is a try of `start`, and the script has succeeded since
+/// that command began. That does not count in the try in which `start` wants it to run again.
+pub fn earlier_success(root: &Root, vmid: u32, script: &str) -> Option<ScriptSuccess> {
     if std::env::var(RUN_SCRIPT_AGAIN).is_ok_and(|value| value == vmid.to_string()) {
-        return false;
+        return None;
     }
-    let Some(success) = read_success(root, vmid) else { return false };
+    let success = read_success(root, vmid)?;
     // Process ancestry comes from the real /proc, whatever `--root` says.
-    let began = start_command_began(&Root::new("/"), std::os::unix::process::parent_id());
-    began.is_some_and(|began| success.covers(script, began))
+    let began = start_command_began(&Root::new("/"), std::os::unix::process::parent_id())?;
+    success.covers(script, began).then_some(success)
 }
 
 /// Without the record, the next try of `start` runs the script again.
-pub fn note_success(root: &Root, vmid: u32, script: &str) {
-    let success = ScriptSuccess { script: script.to_owned(), at: since_boot() };
-    if let Err(error) = write_success(root, vmid, &success) {
-        log::warn!("the success of {script} was not recorded: {}", error_text(&error));
+pub fn note_success(root: &Root, vmid: u32, success: &ScriptSuccess) {
+    if let Err(error) = write_success(root, vmid, success) {
+        log::warn!("the success of {} was not recorded: {}", success.script, error_text(&error));
     }
+}
+
+/// Takes the last look before a start goes on, unless the script has only just ended. Returns a
+/// guest that has been started since it began, and writes to the same disk. A look that fails finds
+/// none.
+pub fn started_meanwhile(root: &Root, vmid: u32, success: &ScriptSuccess) -> Option<u32> {
+    if since_boot() <= success.at + SCRIPT_ANSWER_HOLDS {
+        return None;
+    }
+    let (root, began) = (root.clone(), success.began);
+    let late = Failure::new("look at the other guests", "no answer in time");
+    let look = deadline::answer(LAST_LOOK, late, move |_| {
+        let files = NodeFiles::new(&root);
+        let guests = files.guests().unwrap_or_default();
+        Ok(started_since_script(&guests, &files.tasks(), vmid, began))
+    });
+    look.ok()?
 }
 
 /// Ends the start that the script's success belongs to.

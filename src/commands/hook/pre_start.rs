@@ -12,7 +12,7 @@ use crate::commands::hook::messages::{
 };
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::Deadlines;
-use crate::flow::deferred_starts::hook::{HookAnswer, StartAttempt, decide_start};
+use crate::flow::deferred_starts::hook::{DiskCheck, HookAnswer, StartAttempt, decide_start};
 use crate::flow::deferred_starts::ledger::DiskState;
 use crate::flow::repair::RepairRun;
 use crate::flow::world::{Clock, RunEvent};
@@ -20,6 +20,7 @@ use crate::journal::deferred_starts::UNIT;
 use crate::node::guest::RealGuest;
 use crate::node::world::{RealWorld, disk_state};
 use crate::plan::assessment::GuestReport;
+use crate::read::krbd::dead_client;
 use crate::report::deferred_starts::{starts_later, why_not_started};
 use crate::report::text;
 use crate::settings::Mode;
@@ -56,12 +57,12 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     let attempt = StartAttempt { vmid, starter, has_script_run: ending.has_script_run() };
     let answer = decide_start(&world, attempt, &mut |patience| {
         let report = run.repair(patience);
-        let disks = match &report {
-            Ok(report) => disk_state(report),
+        let (disks, may_leave_wait_to_pve) = match &report {
+            Ok(report) => (disk_state(report), may_leave_wait_to_pve(session, report)),
             // A check that has failed is no reason to defer the start.
-            Err(_) => DiskState::Ready,
+            Err(_) => (DiskState::Ready, false),
         };
-        (disks, report)
+        DiskCheck { disks, may_leave_wait_to_pve, report }
     });
     let refusal = match answer {
         HookAnswer::ByDisks(report) => {
@@ -86,6 +87,11 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     Ok(exit)
 }
 
+/// While the monitors are away, only the kernel's log can show that a kernel client is dead.
+fn may_leave_wait_to_pve(session: &GuestSession, report: &GuestReport) -> bool {
+    report.may_leave_wait_to_pve(&session.policy) && !dead_client::is_in_kernel_log(&session.root)
+}
+
 /// Lets the start go on or refuses it, according to the last check. `printed` has the blockers that
 /// the task log shows already.
 fn allow_or_refuse(
@@ -103,6 +109,9 @@ fn allow_or_refuse(
         log::info!("guest {vmid}: start refused");
         tell_decision(session, report, exit, printed, elapsed);
         return exit;
+    }
+    if let Some(refusal) = ending.refusal_for_other_guest() {
+        return refusal;
     }
     ending.set_reasons(&[], policy);
     log::info!("guest {vmid}: the start goes on");

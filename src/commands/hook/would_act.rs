@@ -62,7 +62,8 @@ pub fn tell_before_start(
                     failed_start(&session.root, &survey, note, limit);
             }
             add_to_start_note(&session.root, &survey, start.begun);
-            let would_act = WouldAct::of(survey, &policy, service_runs(&session.root));
+            let service_runs = service_runs(&session.root);
+            let would_act = WouldAct::of(survey, &policy, service_runs, ending.has_script_run());
             tell_step(&would_act, since_boot() - begun);
         }
         Err(error) => tell_would_act_unknown(session.guest.vmid, &error_text(&error)),

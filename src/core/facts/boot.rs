@@ -1,6 +1,7 @@
 //! The inputs for deciding deferred starts: systemd units, tasks and guests. All times are measured
 //! from boot.
 
+use crate::facts::claims::Claims;
 use crate::facts::pve::task::is_turned_away;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -74,7 +75,9 @@ pub struct GuestFacts {
     /// `startup: order`; `u32::MAX` without one.
     pub order: u32,
     pub is_on_ceph: bool,
-    /// Whether it starts at boot or HA is asked to run it, and the settings do not say `mode: off`.
+    /// Whether it starts at boot, or HA is asked to run it.
+    pub starts_unattended: bool,
+    /// Whether it starts unattended, and the settings do not say `mode: off`.
     pub should_run: bool,
     /// Whether `late_start` is more than 0 for it, and its mode lets the tool act.
     pub may_be_deferred: bool,
@@ -85,8 +88,15 @@ pub struct GuestFacts {
     pub has_process: bool,
     /// The number of a device mapped from one of its disks by something other than Proxmox VE.
     pub mapped: Option<u32>,
-    /// Other guests that reference one of its disks and are started neither at boot nor by HA.
+    /// The other guests of the cluster that reference one of its disks on Ceph.
     pub sharers: Vec<DiskSharer>,
+    pub claims: Claims,
+    /// When its config was last written, if that was since the boot. The lock that a backup sets in
+    /// the config of a stopped guest does not count.
+    pub edited: Option<Duration>,
+    /// When its own hookscript last agreed to a start that has not succeeded. That is only known if
+    /// our hook has called the script.
+    pub script_ended: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,6 +120,8 @@ pub enum ConfigLock {
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSharer {
     pub vmid: u32,
+    /// Whether it starts at boot, or HA is asked to run it.
+    pub starts_unattended: bool,
     /// Whether it is running on this node. If it runs on another node, its watch reveals that.
     pub runs: bool,
     /// When its config was last written, zero if before the boot. `None` if it is an old copy: the

@@ -3,6 +3,7 @@
 
 pub mod boot;
 pub mod ceph;
+pub mod claims;
 pub mod client_evidence;
 pub mod failover_survey;
 pub mod guest_identity;

@@ -32,8 +32,8 @@
 //!
 //! At boot it waits neither for Ceph nor for another client, if the service for deferred starts can
 //! make the start later ([`crate::flow::deferred_starts::hook`]). Otherwise it waits as in any
-//! start. If the guest's own hookscript has run, Ceph first gets a second check, of up to
-//! `check_deadline`, and another client gets its usual time.
+//! start. If the guest's own hookscript has run, another client gets its usual time, and the wait
+//! for Ceph is left to Proxmox VE.
 //!
 //! # For how long in all
 //!
@@ -54,7 +54,8 @@
 //!
 //! With `on_error: block`, only a check that has succeeded lets the start go on. A hook that cannot
 //! even read its settings within 30 s lets the start go on. A hookscript that the guest had before
-//! runs before all this, and has no time limit.
+//! runs before all this, and has no time limit. If it has ended more than 2 s before the hook lets
+//! the start go on, a last look at the node's other guests can take up to 5 s more.
 //!
 //! # After a stop, and after a start
 //!
@@ -95,6 +96,11 @@ pub const WOULD_ACT: Duration = Duration::from_millis(4500);
 pub const WOULD_ACT_ANSWER: Duration = Duration::from_millis(1200);
 /// How long the hook waits for the service for deferred starts while systemd restarts it.
 pub const SERVICE_RESTART: Duration = Duration::from_secs(10);
+/// If the hook ends later than this after the guest's own hookscript, it first looks for a guest
+/// that has been started in the meantime.
+pub const SCRIPT_ANSWER_HOLDS: Duration = Duration::from_secs(2);
+/// The time limit for that look. It also applies after the deadline, when /etc/pve may hang.
+pub const LAST_LOOK: Duration = Duration::from_secs(5);
 /// No change is begun with less time left.
 const SHORTEST_CHANGE: Duration = Duration::from_secs(1);
 /// The minimum time to disable and re-enable features: two commands with a survey in between.

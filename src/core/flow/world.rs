@@ -4,6 +4,7 @@
 
 use crate::diagnose::finding::Finding;
 use crate::facts::boot::{GuestFacts, TaskFacts, Units};
+use crate::facts::claims::DeviceMount;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::TimeLimit;
@@ -35,6 +36,8 @@ pub trait NodeReader {
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>>;
     /// Those of the guests that are VMs, and whose QEMU does not answer `query-status`.
     fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32>;
+    /// The mounts of each guest's devices, which are given by path. Empty if that cannot be read.
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>>;
     fn ledger(&self) -> Result<Ledger>;
     fn service_runs(&self) -> bool;
 }

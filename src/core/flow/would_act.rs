@@ -40,8 +40,9 @@ pub struct WouldAct {
 }
 
 impl WouldAct {
-    /// `service_runs` is whether the service for deferred starts could make this start later.
-    pub fn of(survey: Survey, policy: &Policy, service_runs: bool) -> Self {
+    /// `service_runs` is whether the service for deferred starts could make this start later, and
+    /// `has_script_run` whether the guest's own hookscript has run in it.
+    pub fn of(survey: Survey, policy: &Policy, service_runs: bool, has_script_run: bool) -> Self {
         let policy = &policy.as_if_acting();
         let mut findings = diagnose(&survey, policy);
         leave_locks(&survey, &mut findings);
@@ -49,7 +50,12 @@ impl WouldAct {
         let can_defer = matches!(policy.starter, Starter::Boot | Starter::Deferred)
             && service_runs
             && !policy.settings.late_start.is_zero();
-        Self { step: first_step(&report, policy, can_defer), report }
+        let mut step = first_step(&report, policy, can_defer);
+        let avoids_deferring = has_script_run && policy.starter == Starter::Boot;
+        if step == FirstStep::Defer && avoids_deferring && report.may_leave_wait_to_pve(policy) {
+            step = FirstStep::Nothing;
+        }
+        Self { step, report }
     }
 
     /// Whether Ceph might still have answered. A paused cluster does not, however long we wait.

@@ -8,6 +8,7 @@ use crate::facts::survey::Survey;
 use crate::plan::order::plan;
 use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Code;
+use crate::settings::OnError;
 use crate::settings::policy::Policy;
 
 #[derive(Debug, Clone)]
@@ -33,6 +34,14 @@ impl GuestReport {
 
     pub fn verdict(&self) -> Verdict {
         self.start_verdict().verdict()
+    }
+
+    /// Whether an automatic start may go on at once, so that Proxmox VE waits for Ceph. Beside a
+    /// dead kernel client, only the hook's own repair gets the disks mapped.
+    pub fn may_leave_wait_to_pve(&self, policy: &Policy) -> bool {
+        self.start_verdict().awaits_cluster()
+            && policy.settings.on_error == OnError::Allow
+            && self.survey.dead_mappings().next().is_none()
     }
 
     /// Returns the worst that may happen to the disks of a guest that starts anyway.

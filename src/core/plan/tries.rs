@@ -65,7 +65,10 @@ pub enum OwnScriptRun {
 pub struct ScriptSuccess {
     /// The script's volume ID.
     pub script: String,
-    /// The time since the boot of the last try that ran the script, or relied on this success.
+    /// When the script began, since the boot. The records of release 0.3.7 do not have it.
+    #[serde(default)]
+    pub began: Duration,
+    /// When the script ended, since the boot.
     pub at: Duration,
 }
 
@@ -203,7 +206,8 @@ mod tests {
     #[test]
     fn a_success_covers_only_the_same_script_in_a_command_that_began_before_it() {
         let seconds = Duration::from_secs;
-        let success = ScriptSuccess { script: "own.sh".to_owned(), at: seconds(50) };
+        let success =
+            ScriptSuccess { script: "own.sh".to_owned(), began: seconds(49), at: seconds(50) };
         assert!(success.covers("own.sh", seconds(50)));
         assert!(!success.covers("own.sh", seconds(51)));
         assert!(!success.covers("other.sh", seconds(50)));

@@ -1,4 +1,5 @@
-//! Finds what holds `/dev/rbdN` open on this node: stacked devices, mounts, swap and processes.
+//! Finds what holds `/dev/rbdN` or another block device open on this node: stacked devices, mounts,
+//! swap and processes.
 //!
 //! The kernel exposes no open count for an rbd device, so each kind of user is looked up
 //! separately: in `/sys/block/*/holders`, `/sys/block/loop*/loop/backing_file`,
@@ -32,14 +33,21 @@ pub struct DeviceUsers {
 ///
 /// The reading is unknown if any source cannot be read. Only root can inspect all processes.
 pub fn holders_of(root: &Root, ids: &[u32]) -> Reading<BTreeMap<u32, DeviceUsers>> {
-    read_holders(root, ids).into()
+    let devices = Vec::from_iter(ids.iter().map(|&id| (id, format!("rbd{id}"))));
+    read_holders(root, &devices).into()
 }
 
-fn read_holders(root: &Root, ids: &[u32]) -> Result<BTreeMap<u32, DeviceUsers>, Failure> {
+/// The same for any disks or partitions, by their names in sysfs. Each comes with a number of the
+/// caller's choice, and the holders of all devices with the same number are returned together.
+pub fn read_holders(
+    root: &Root,
+    devices: &[(u32, String)],
+) -> Result<BTreeMap<u32, DeviceUsers>, Failure> {
     let mut scan =
         Scan { root, loops: loops(root)?, places: BTreeMap::new(), found: BTreeSet::new() };
-    for &id in ids {
-        scan.add_disk(id, &format!("rbd{id}"), false)?;
+    for (id, device) in devices {
+        scan.add_disk(*id, device, false)?;
+        scan.add_partition(*id, device)?;
     }
     if !scan.places.is_empty() {
         scan.swaps()?;
@@ -47,7 +55,7 @@ fn read_holders(root: &Root, ids: &[u32]) -> Result<BTreeMap<u32, DeviceUsers>, 
         scan.processes()?;
     }
     let mut all: BTreeMap<u32, DeviceUsers> =
-        ids.iter().map(|&id| (id, DeviceUsers::default())).collect();
+        devices.iter().map(|(id, _)| (*id, DeviceUsers::default())).collect();
     for holder in scan.found {
         for &id in scan.places.get(holder.device()).into_iter().flat_map(|place| &place.ids) {
             let users = all.entry(id).or_default();
@@ -63,7 +71,7 @@ fn read_holders(root: &Root, ids: &[u32]) -> Result<BTreeMap<u32, DeviceUsers>, 
 /// A block device that keeps a mapped disk busy when used: the disk, one of its partitions, or a
 /// device stacked on either.
 struct UsedDevice {
-    /// `N` of the disk; several, where a device was built on many (LVM, MD).
+    /// The number of the disk; several, where a device was built on many (LVM, MD).
     ids: BTreeSet<u32>,
     /// Device-mapper's name for it.
     name: Option<String>,
@@ -106,6 +114,19 @@ impl Scan<'_> {
         self.add_device(id, disk, &directory, stacked)?;
         let mut partitions = entries.iter().filter(|name| is_partition(name, disk));
         partitions.try_for_each(|name| self.add_device(id, name, &directory.join(name), stacked))
+    }
+
+    /// Adds a partition and the devices stacked on it. Any other name adds nothing.
+    fn add_partition(&mut self, id: u32, partition: &str) -> Result<(), Failure> {
+        // The partitions of `sda` and `nvme0n1` are `sda1` and `nvme0n1p1`.
+        let stem = partition.trim_end_matches(|c: char| c.is_ascii_digit());
+        for disk in [Some(stem), stem.strip_suffix('p')].into_iter().flatten() {
+            let directory = self.root.path(format!("/sys/block/{disk}/{partition}"));
+            if directory.is_dir() {
+                self.add_device(id, partition, &directory, false)?;
+            }
+        }
+        Ok(())
     }
 
     fn add_device(

@@ -44,14 +44,9 @@ pub(super) fn load_for(
     start: WhichStart,
 ) -> Result<Guest, Failure> {
     let text = file.read(root)?;
+    let config = config_for(root, file, &text, start);
     let GuestFile { vmid, kind, node, file } = file;
     let source = ConfigSource { vmid: *vmid, kind: *kind, node, file, config: &text };
-    let mut config = config::parse_config(*kind, file, &text);
-    // Pending changes do not apply to a guest that is running, or may be running on another node.
-    let is_here = || node_name(root).is_ok_and(|own| own == *node);
-    let is_stopped = || is_here() && running(root, *kind, *vmid) == Reading::Known(false);
-    let may_run = start == WhichStart::Next && config.has_pending() && !is_stopped();
-    config.main = start_config(*kind, &config, if may_run { WhichStart::Begun } else { start });
     let mut guest = of_config(&source, storages, config);
     if guest.disks.iter().any(|disk| disk.overlay || has_separator(disk)) {
         let by_blockdev = qemu::by_blockdev(&guest, &qemu::installed(root)) == Some(true);
@@ -66,6 +61,23 @@ pub(super) fn load_for(
         guest.lacks_rxbounce = lacks_rxbounce(root);
     }
     Ok(guest)
+}
+
+/// Parses the `text` of a guest's config, with the main section that is in effect for this start.
+pub(super) fn config_for(
+    root: &Root,
+    file: &GuestFile,
+    text: &[u8],
+    start: WhichStart,
+) -> GuestConfig {
+    let GuestFile { vmid, kind, node, file } = file;
+    let mut config = config::parse_config(*kind, file, text);
+    // Pending changes do not apply to a guest that is running, or may be running on another node.
+    let is_here = || node_name(root).is_ok_and(|own| own == *node);
+    let is_stopped = || is_here() && running(root, *kind, *vmid) == Reading::Known(false);
+    let may_run = start == WhichStart::Next && config.has_pending() && !is_stopped();
+    config.main = start_config(*kind, &config, if may_run { WhichStart::Begun } else { start });
+    config
 }
 
 /// Whether a drive's pool or image has a character at which QEMU splits an `rbd:` path.
@@ -190,6 +202,18 @@ pub fn drive_option(config: &[u8], key: &str, option: &str) -> Option<String> {
 pub(crate) fn drives(kind: Kind, main: &GuestSection) -> Vec<(String, String)> {
     let valid = volume_lines(kind, main).into_iter().filter(|line| line.trouble.is_none());
     valid.map(|line| (line.key, lossy(line.drive.file))).collect()
+}
+
+/// Returns the drives that the guest may write to, each with its key.
+pub(super) fn written_drives(kind: Kind, main: &GuestSection) -> Vec<(String, DriveLine<'_>)> {
+    let mut drives = Vec::new();
+    for line in volume_lines(kind, main) {
+        let DriveLine { cdrom, read_only, overlay, .. } = line.drive;
+        if line.may_count() && !(cdrom || read_only || overlay) {
+            drives.push((line.key, line.drive));
+        }
+    }
+    drives
 }
 
 /// A config line that defines a volume.

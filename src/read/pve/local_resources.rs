@@ -163,7 +163,7 @@ fn of_qemu(main: &GuestSection) -> impl Iterator<Item = (&'static str, LocalReso
 }
 
 /// Returns the resource that a network, device or shared directory line requires.
-fn device(kind: Kind, key: &str, value: &str) -> Option<LocalResource> {
+pub(super) fn device(kind: Kind, key: &str, value: &str) -> Option<LocalResource> {
     let host = || option(value, "host").or_else(|| first(value)).map(str::to_ascii_lowercase);
     let mapped =
         |mapping, key| Some(LocalResource::Mapped(mapping, option(value, key)?.to_owned()));

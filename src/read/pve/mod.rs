@@ -4,6 +4,7 @@ pub mod active_tasks;
 pub mod backup_task;
 pub mod block_options;
 pub mod boot_order;
+pub mod claims;
 pub mod cluster_tasks;
 pub mod config;
 pub mod connection;

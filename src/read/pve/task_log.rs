@@ -227,17 +227,27 @@ impl Tasks {
 
     /// Whether one of `tasks` was working on this guest at that time, in seconds since 1970.
     pub fn was_working_on(&self, tasks: &[Task], vmid: u32, time: u64) -> bool {
-        let time = Duration::from_secs(time);
         let mut tasks = tasks.iter().filter(|it| it.vmid == Some(vmid) || it.kind == "vzdump");
-        tasks.any(|task| {
-            let end = modified(&task.path).filter(|_| self.status(task) != TaskStatus::Running);
-            let end = end.unwrap_or_else(now) + Duration::from_secs(1);
-            // If the clock was set back during the task, match after its start or before its end.
-            match end < task.at {
-                true => time >= task.at || time <= end,
-                false => time >= task.at && time <= end,
-            }
-        })
+        tasks.any(|task| self.was_running_at(task, Duration::from_secs(time)))
+    }
+
+    /// Whether a file was last written while one of `tasks` may have been backing up this guest.
+    pub fn was_written_in_backup(&self, tasks: &[Task], vmid: u32, file: &Path) -> bool {
+        let Some(written) = modified(file) else { return false };
+        let is_backup =
+            |task: &&Task| task.kind == "vzdump" && task.vmid.is_none_or(|id| id == vmid);
+        tasks.iter().filter(is_backup).any(|task| self.was_running_at(task, written))
+    }
+
+    /// `time` is since the Unix epoch.
+    fn was_running_at(&self, task: &Task, time: Duration) -> bool {
+        let end = modified(&task.path).filter(|_| self.status(task) != TaskStatus::Running);
+        let end = end.unwrap_or_else(now) + Duration::from_secs(1);
+        // If the clock was set back during the task, match after its start or before its end.
+        match end < task.at {
+            true => time >= task.at || time <= end,
+            false => time >= task.at && time <= end,
+        }
     }
 
     /// Returns when a start failed that was allowed at `allowed_at` and did not leave the guest
@@ -263,10 +273,8 @@ impl Tasks {
     /// Returns when a file was last written, as time since boot, or zero if that was before the
     /// boot. Returns `None` if the guest has started since, in this boot or an earlier one.
     pub fn written_since_last_start(&self, vmid: u32, file: &Path) -> Option<Duration> {
-        let uptime = since_boot();
-        let Some(written) = modified(file) else { return Some(uptime) };
-        // If the clock is behind, a freshly written file looks old.
-        let by_boot_clock = written.checked_sub(self.earlier.booted).filter(|at| *at <= uptime);
+        let Some(written) = modified(file) else { return Some(since_boot()) };
+        let by_boot_clock = self.by_boot_clock(written);
         let is_later_start = |task: &&Task| {
             let is_comparable = by_boot_clock.is_none() || !self.earlier.logs.contains(&task.path);
             task.is_start(vmid) && task.at > written && is_comparable
@@ -277,8 +285,24 @@ impl Tasks {
         };
         let mut starts = tasks.iter().filter(is_later_start);
         let is_old = starts.any(|task| task.logged_status() == Some(TaskStatus::Done));
-        let by_clock = uptime.saturating_sub(now().saturating_sub(written));
-        (!is_old).then_some(by_boot_clock.unwrap_or(by_clock))
+        (!is_old).then_some(self.time_since_boot(written))
+    }
+
+    /// Returns when a file was last written, as time since boot, if that was in this boot.
+    pub fn written_in_this_boot(&self, file: &Path) -> Option<Duration> {
+        Some(self.time_since_boot(modified(file)?)).filter(|at| !at.is_zero())
+    }
+
+    /// Converts a time since the Unix epoch. A time before the boot becomes zero.
+    fn time_since_boot(&self, time: Duration) -> Duration {
+        let by_clock = since_boot().saturating_sub(now().saturating_sub(time));
+        self.by_boot_clock(time).unwrap_or(by_clock)
+    }
+
+    /// The same by the clock that the node has booted with, if the time then falls into this boot.
+    /// If that clock was behind, a freshly written file looks old.
+    fn by_boot_clock(&self, time: Duration) -> Option<Duration> {
+        time.checked_sub(self.earlier.booted).filter(|at| *at <= since_boot())
     }
 }
 

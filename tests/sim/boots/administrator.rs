@@ -4,7 +4,7 @@ use super::Process;
 use super::invariants::Wish;
 use super::machine::Machine;
 use super::pve::{begin_task, end_task, lock_config, run_by_ha, spawn_start, start_all};
-use super::scenario::Event;
+use super::scenario::{Event, SPARE};
 use super::systemd::{await_quorum, kill_service, run_service, start_service};
 use crate::chance::seconds;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
@@ -52,6 +52,20 @@ pub fn act(p: &Process, event: Event) {
             p.machine().guest(vmid).is_mapped = true;
             object(vmid, Wish::MapDisk);
         }
+        Event::GiveAwayLocalDisk(vmid) => {
+            p.machine().guest(vmid).local_disk_given = Some(now);
+            object(vmid, Wish::TakeLocalDisk);
+            p.pause_between(1000, 30_000);
+            start_spare(p, vmid);
+        }
+        // A mount from before the guest's turn is one that Proxmox VE alone would start it beside.
+        Event::MountLocalDisk(vmid) => {
+            if p.machine().has_had_turn(vmid) {
+                p.machine().guest(vmid).is_local_disk_mounted = true;
+                object(vmid, Wish::MountDisk);
+            }
+        }
+        Event::StartRival(vmid) => start_spare(p, vmid),
         Event::MoveToAnotherNode(vmid) => {
             if p.machine().guest(vmid).locked_by.is_none() {
                 p.machine().guest(vmid).is_here = false;
@@ -82,6 +96,17 @@ pub fn act(p: &Process, event: Event) {
             }
         }
     }
+}
+
+fn start_spare(p: &Process, vmid: u32) {
+    if p.machine().guest(vmid).does_spare_run {
+        return;
+    }
+    begin_task(p, TaskKind::Start(vmid + SPARE), p.pid, Starter::Person);
+    p.machine().record_rival(vmid, p.time());
+    p.pause_between(500, 3000);
+    p.machine().guest(vmid).does_spare_run = true;
+    end_task(p, p.pid, TaskStatus::Done);
 }
 
 /// HA starts such a guest again.
@@ -140,7 +165,9 @@ fn stop_some_task(p: &Process) {
             let machine = &mut *p.machine();
             let running = machine.tasks.iter().filter(|task| {
                 let is_start = matches!(task.kind, TaskKind::Start(_) | TaskKind::BulkStart(_));
-                is_start && task.status == TaskStatus::Running
+                let is_spare =
+                    matches!(task.kind, TaskKind::Start(id) if !machine.vmids().contains(&id));
+                is_start && !is_spare && task.status == TaskStatus::Running
             });
             let running: Vec<_> = running.map(|task| (task.kind, task.pid, task.starter)).collect();
             machine.rng.choice(running)
@@ -168,7 +195,7 @@ fn start_all_onboot(p: &Process) {
     }
     let episode = p.time();
     let Ok(node) = NodeReading::read_with_qemus(p) else { return };
-    let startable = node.startable(episode).into_iter();
+    let startable = node.startable(p, episode).into_iter();
     let chosen: Vec<u32> = startable.filter(|it| it.1.is_none()).map(|it| it.0).collect();
     {
         let machine = &mut *p.machine();

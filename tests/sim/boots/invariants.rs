@@ -17,8 +17,11 @@
 //! 6. Every guest that Proxmox VE alone starts safely also starts with the tool, unless a person
 //!    objected.
 //! 7. Every start has the yes of the guest's own script from that same start.
-//! 8. Once that script has run, the start is only deferred after a wait for Ceph, or for a client
-//!    that may be dead.
+//! 8. Once that script has run, the start is only deferred after a wait for a client that may be
+//!    dead. If the first guest's script cannot run twice, that guest starts whenever Proxmox VE
+//!    alone starts it, unless a lock, the loss of quorum or its own QEMU makes it fail.
+//! 9. The service asks for no start of a guest whose disk outside Ceph somebody has taken, or whose
+//!    script would meet a rival that it has not seen.
 //!
 //! Besides those in invariant 1, there are these exceptions. [`crate::excuses`] counts them all.
 //!
@@ -109,6 +112,8 @@ pub enum Wish {
     OnbootOff,
     AttachDisk,
     MapDisk,
+    TakeLocalDisk,
+    MountDisk,
     Move,
     StopStart,
     StopBulkStart,
@@ -124,6 +129,8 @@ pub struct History {
     wishes: Vec<(Wish, Duration)>,
     /// Whether a person has ever objected, in any episode.
     was_objected_to: bool,
+    /// When somebody began to start a guest with the same script.
+    rival_since: Option<Duration>,
     /// When it was first told "start deferred".
     deferred_at: Option<Duration>,
     /// Whether the service has to look after it without such a promise.
@@ -168,7 +175,9 @@ impl History {
     }
 
     fn begin_episode(&mut self, at: Duration) {
-        let lasts = |wish: &Wish| matches!(wish, Wish::OnbootOff | Wish::MapDisk | Wish::Move);
+        let lasts = |wish: &Wish| {
+            matches!(wish, Wish::OnbootOff | Wish::MapDisk | Wish::MountDisk | Wish::Move)
+        };
         let mut wishes = std::mem::take(&mut self.wishes);
         wishes.retain(|(wish, since)| *since >= at || lasts(wish));
         let Self { was_objected_to, has_ever_run, .. } = *self;
@@ -263,6 +272,33 @@ impl Machine {
             if exits > 3 + outages + self.service_kills {
                 self.violation("5: a guest whose QEMU exits is tried again and again");
             }
+        }
+    }
+
+    pub fn has_had_turn(&self, vmid: u32) -> bool {
+        let is_over = |task: &Task| matches!(task.status, TaskStatus::Failed(_));
+        self.tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid)).is_some_and(is_over)
+    }
+
+    pub fn record_rival(&mut self, vmid: u32, now: Duration) {
+        let Guest { plan, history, .. } = self.guest(vmid);
+        if plan.script.is_some() {
+            (history.rival_since, history.was_objected_to) = (Some(now), true);
+        }
+    }
+
+    /// The service asks for the guest's start, or hands it back to HA.
+    pub fn check_place_is_free(&mut self, vmid: u32, now: Duration) {
+        let Guest { history, script_agreed, .. } = self.guest(vmid);
+        let read = now.saturating_sub(STALLS);
+        let is_unseen = |at: Duration| at < read && script_agreed.is_none_or(|agreed| agreed < at);
+        let is_taken = |(wish, at): &(Wish, Duration)| {
+            matches!(wish, Wish::TakeLocalDisk | Wish::MountDisk) && *at < read
+        };
+        if history.wishes.iter().any(is_taken) {
+            self.violation("9: a start is asked for although a disk outside Ceph is taken");
+        } else if history.rival_since.is_some_and(is_unseen) {
+            self.violation("9: a start is asked for beside a rival");
         }
     }
 
@@ -374,18 +410,12 @@ impl Machine {
         }
     }
 
-    /// The hook defers a start at boot. Proxmox VE alone would have waited 30 s for Ceph, which is
-    /// what two checks take with the built-in settings.
+    /// The hook defers a start at boot.
     fn check_wait_after_script(&mut self, vmid: u32, disks: &DiskState, now: Duration) {
         let Some(agreed) = self.guest(vmid).script_agreed else { return };
-        let GuestSettings { connect_timeout, check_deadline, watcher_grace, .. } =
-            self.scenario.settings;
-        let least = match disks {
-            DiskState::Ready => NEVER,
-            DiskState::Away(_) => (connect_timeout + check_deadline) * 3 / 4,
-            DiskState::InUse(_) => watcher_grace,
-        };
-        if now < agreed + least {
+        if !matches!(disks, DiskState::InUse(_)) {
+            self.violation("8: a guest whose script has run is not left to Proxmox VE");
+        } else if now < agreed + self.scenario.settings.watcher_grace {
             self.violation("8: a guest whose script has run is deferred without a wait");
         }
     }
@@ -425,6 +455,7 @@ impl Machine {
             self.violation("2: handed back to HA twice");
         }
         self.check_is_wanted(&history, now.saturating_sub(STALLS), "handed back");
+        self.check_place_is_free(vmid, now);
     }
 
     fn check_is_wanted(&mut self, history: &History, checked: Duration, what: &str) {
@@ -512,6 +543,19 @@ impl Machine {
         is_queued && self.guests.iter().any(waits)
     }
 
+    /// Whether "Start all" begins with this guest, whose script cannot run twice, and nothing but
+    /// its hook has come between it and its start.
+    fn has_only_one_chance(&mut self, vmid: u32, alone: &History) -> bool {
+        let in_order = (FIRST..).zip(&self.scenario.guests).filter(|(_, plan)| !plan.by_ha);
+        let first = in_order.min_by_key(|(vmid, plan)| (plan.order, *vmid));
+        let is_first = first.is_some_and(|(first, _)| first == vmid);
+        let Guest { plan, history, .. } = self.guest(vmid);
+        is_first
+            && plan.script == Some(Script::CannotRunTwice)
+            && !history.is_disturbed
+            && !alone.is_disturbed
+    }
+
     /// Judges a boot that is over, beside the same boot without the tool.
     pub fn judge(mut self, without_tool: &Self) -> Outcome {
         for (vmid, alone) in self.vmids().zip(&without_tool.guests) {
@@ -546,6 +590,9 @@ impl Machine {
                 continue;
             }
             let starts_alone = alone.history.has_started_safely && !history.has_ever_run;
+            if starts_alone && self.has_only_one_chance(vmid, &alone.history) && !has_fault {
+                self.violation("8: the first guest's script has cost it its start");
+            }
             let verdict = if history.deferred_at.is_some() {
                 Err("1: promised, and never started")
             } else if history.has_missed_ceph && has_route {

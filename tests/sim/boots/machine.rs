@@ -61,6 +61,10 @@ pub struct Guest {
     /// Its QEMU, while that waits for Ceph and does not answer on its monitor.
     pub hung_qemu: Option<Pid>,
     pub is_mapped: bool,
+    /// When its spare guest was given its passed-through disk.
+    pub local_disk_given: Option<Duration>,
+    pub is_local_disk_mounted: bool,
+    pub does_spare_run: bool,
     /// When another config came to name its disk, as far as the node can tell.
     pub shared_since: Option<Duration>,
     /// Until when Ceph has the watch of a dead client; `None` before the image was touched.
@@ -99,6 +103,9 @@ impl Machine {
             has_process: false,
             hung_qemu: None,
             is_mapped: false,
+            local_disk_given: None,
+            is_local_disk_mounted: false,
+            does_spare_run: false,
             shared_since: (plan.other_config == Some(OtherConfig::OfUnknownAge))
                 .then_some(Duration::ZERO),
             watched_until: (!plan.dead_client).then_some(Duration::ZERO),

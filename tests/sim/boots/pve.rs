@@ -9,13 +9,13 @@ use crate::chance::seconds;
 use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deadlines::Patience;
-use rbd_preflight::flow::deferred_starts::hook::{HookAnswer, StartAttempt, decide_start};
+use rbd_preflight::flow::deferred_starts::hook::{
+    DiskCheck, HookAnswer, StartAttempt, decide_start,
+};
 use rbd_preflight::flow::deferred_starts::ledger::DiskState;
 use rbd_preflight::settings::GuestSettings;
 use std::time::Duration;
 
-/// How long Proxmox VE waits for QEMU to open its disks.
-const QEMU_TIMEOUT: Duration = seconds(30);
 /// How long QEMU waits for Ceph's monitors (`client_mount_timeout`).
 const MOUNT_TIMEOUT: Duration = seconds(300);
 
@@ -140,7 +140,7 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
     if plan.maps_first.is_none() && p.machine().next_up(vmid, p.time()) > p.time() {
         spawn_hung_qemu(p, vmid, false);
     }
-    if let Err(cause) = open_disks(p, vmid, QEMU_TIMEOUT) {
+    if let Err(cause) = open_disks(p, vmid, plan.time_limit) {
         if plan.outlives_timeout && plan.own_failures == 0 {
             spawn_hung_qemu(p, vmid, true);
             p.machine().record_start(vmid, starter, p.time());
@@ -204,7 +204,7 @@ pub fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
             Patience::Deadline => check_until(p, vmid, starter, deadline),
         };
         p.machine().record_check(vmid, starter, &disks, p.time());
-        (disks.clone(), ())
+        DiskCheck { disks: disks.clone(), may_leave_wait_to_pve: disks.is_away(), report: () }
     });
     trace!(p, "the hook answers {answer:?}");
     p.machine().record_answer(vmid, starter, &answer, &disks, p.time());

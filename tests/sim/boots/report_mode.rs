@@ -12,6 +12,7 @@ use crate::scheduler::Scheduler;
 use crate::seeds::play_all;
 use anyhow::Result;
 use rbd_preflight::facts::boot::{GuestFacts, Starter, TaskFacts, Units};
+use rbd_preflight::facts::claims::DeviceMount;
 use rbd_preflight::flow::deadlines::WOULD_ACT;
 use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
 use rbd_preflight::flow::deferred_starts::node_reading::apply_settings;
@@ -74,6 +75,10 @@ impl NodeReader for InstantNode<'_, '_> {
 
     fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32> {
         self.0.machine().silent_vms(vmids)
+    }
+
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+        self.0.machine().mounts(devices)
     }
 
     fn ledger(&self) -> Result<Ledger> {

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 /// The VMID of the first guest.
 pub const FIRST: u32 = 101;
+/// Each guest has a spare guest on a local disk, whose VMID is this much higher.
+pub const SPARE: u32 = 100;
 /// A `late_start` that outlasts all trouble but a dead pool.
 pub const LONG_LATE_START: Duration = seconds(3000);
 
@@ -44,6 +46,8 @@ pub struct GuestPlan {
     pub script: Option<Script>,
     /// How long Proxmox VE waits for Ceph before it calls the hook, as for a container on krbd.
     pub maps_first: Option<Duration>,
+    /// How long Proxmox VE waits for Ceph after the hook. That grows with a VM's size.
+    pub time_limit: Duration,
     /// Whether a QEMU whose start has timed out goes on once Ceph is back. Otherwise it exits then.
     pub outlives_timeout: bool,
     pub other_config: Option<OtherConfig>,
@@ -74,6 +78,11 @@ pub enum Event {
     TurnOnbootOff(u32),
     AttachDiskElsewhere(u32),
     MapDisk(u32),
+    /// Gives the guest's passed-through disk to its spare guest, and starts that.
+    GiveAwayLocalDisk(u32),
+    MountLocalDisk(u32),
+    /// Starts the guest's spare guest, which has the same script.
+    StartRival(u32),
     MoveToAnotherNode(u32),
     PowerOffInside(u32),
     Backup(u32),
@@ -137,6 +146,7 @@ impl Scenario {
                 has_hook: !no_hook && !local,
                 script: None,
                 maps_first: (maps_first && !local).then(|| seconds(pick(rng, &[5, 300]))),
+                time_limit: between(rng, 30, 300),
                 outlives_timeout,
                 other_config: (shares && !local).then_some(other_config),
                 dead_client: dead_client && !local,
@@ -170,6 +180,9 @@ impl Scenario {
                 Event::TurnOnbootOff(vmid),
                 Event::AttachDiskElsewhere(vmid),
                 Event::MapDisk(vmid),
+                Event::GiveAwayLocalDisk(vmid),
+                Event::MountLocalDisk(vmid),
+                Event::StartRival(vmid),
                 Event::MoveToAnotherNode(vmid),
                 Event::PowerOffInside(vmid),
                 Event::PowerOffInside(vmid),

@@ -2,12 +2,13 @@
 
 use super::Process;
 use super::machine::{Guest, Machine, Task};
-use super::scenario::{FIRST, OtherConfig};
+use super::scenario::{FIRST, OtherConfig, SPARE};
 use super::{pve, systemd};
 use anyhow::{Result, bail};
 use rbd_preflight::facts::boot::{
     ConfigLock, DiskSharer, GuestFacts, HaState, Starter, TaskFacts, TaskKind, Units,
 };
+use rbd_preflight::facts::claims::{Claims, DeviceMount, WrittenDisk};
 use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
 use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,16 +37,23 @@ impl Machine {
 
     /// Only the service knows that a guest which HA has as disabled is being handed back.
     pub fn guest_facts(&self, for_service: bool) -> BTreeMap<u32, GuestFacts> {
-        let facts = |guest: &Guest| {
+        let facts = |vmid: u32, guest: &Guest| {
             let is_handed_back = guest.is_being_handed_back && for_service;
             let has_given_up = guest.ha_gave_up && !is_handed_back;
             let is_shared = guest.shared_since.is_some()
                 || guest.plan.other_config == Some(OtherConfig::OldCopy);
-            let sharer = DiskSharer { vmid: 999, runs: false, written: guest.shared_since };
+            let sharer = DiskSharer {
+                vmid: vmid + SPARE,
+                starts_unattended: false,
+                runs: false,
+                written: guest.shared_since,
+            };
+            let should_run = guest.should_run && (is_handed_back || !guest.is_being_handed_back);
             GuestFacts {
                 order: guest.plan.order,
                 is_on_ceph: guest.plan.pool.is_some(),
-                should_run: guest.should_run && (is_handed_back || !guest.is_being_handed_back),
+                starts_unattended: should_run,
+                should_run,
                 may_be_deferred: true,
                 ha: (guest.plan.by_ha).then_some(if has_given_up {
                     HaState::GaveUp
@@ -56,10 +64,54 @@ impl Machine {
                 has_process: guest.has_process,
                 mapped: guest.is_mapped.then_some(0),
                 sharers: Vec::from_iter(is_shared.then_some(sharer)),
+                claims: claims(vmid, guest, true),
+                edited: None,
+                script_ended: guest.script_agreed,
             }
         };
-        let here = (FIRST..).zip(&self.guests).filter(|(_, guest)| guest.is_here);
-        here.map(|(vmid, guest)| (vmid, facts(guest))).collect()
+        let mut all = BTreeMap::new();
+        for (vmid, guest) in (FIRST..).zip(&self.guests).filter(|(_, guest)| guest.is_here) {
+            all.insert(vmid, facts(vmid, guest));
+            // A spare guest that nobody has touched would only slow the simulation down.
+            let is_starting = self.tasks.iter().any(|it| it.kind == TaskKind::Start(vmid + SPARE));
+            if is_starting || guest.local_disk_given.is_some() || guest.shared_since.is_some() {
+                all.insert(vmid + SPARE, spare_facts(vmid, guest));
+            }
+        }
+        all
+    }
+
+    pub fn mounts(
+        &mut self,
+        devices: &BTreeMap<u32, Vec<&str>>,
+    ) -> BTreeMap<u32, Vec<DeviceMount>> {
+        let mut mounts = BTreeMap::new();
+        for &vmid in devices.keys() {
+            if self.vmids().contains(&vmid) && self.guest(vmid).is_local_disk_mounted {
+                let (device, directory) = (format!("sd{vmid}"), Some("/mnt".to_owned()));
+                mounts.insert(vmid, vec![DeviceMount { device, directory, guest: None }]);
+            }
+        }
+        mounts
+    }
+}
+
+/// Returns the claims of a guest, or of its spare guest.
+fn claims(vmid: u32, guest: &Guest, has_local_disk: bool) -> Claims {
+    let disk = WrittenDisk { name: format!("/dev/sd{vmid}"), ..WrittenDisk::default() };
+    Claims {
+        disks: Vec::from_iter(has_local_disk.then_some(disk)),
+        script: guest.plan.script.map(|_| format!("{vmid}.sh")),
+        pci_devices: Vec::new(),
+    }
+}
+
+fn spare_facts(vmid: u32, guest: &Guest) -> GuestFacts {
+    GuestFacts {
+        has_process: guest.does_spare_run,
+        claims: claims(vmid, guest, guest.local_disk_given.is_some()),
+        edited: guest.local_disk_given,
+        ..GuestFacts::default()
     }
 }
 
@@ -87,6 +139,10 @@ impl NodeReader for Process<'_> {
             self.pause(Duration::from_secs(1));
         }
         silent
+    }
+
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+        self.call(|machine| machine.mounts(devices))
     }
 
     fn ledger(&self) -> Result<Ledger> {
@@ -169,6 +225,7 @@ impl World for Process<'_> {
         }
         self.call(Machine::check_ceph_was_late);
         self.machine().check_may_ask(self.time());
+        vmids.iter().for_each(|vmid| self.machine().check_place_is_free(*vmid, self.time()));
         let vmids = vmids.to_vec();
         let pid =
             self.spawn(("our bulk start", 0), |p| pve::start_all(p, Starter::Deferred, vmids));

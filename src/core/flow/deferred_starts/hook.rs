@@ -3,7 +3,8 @@
 //! To *defer* a start, the hook writes a note and refuses the start. The service finds the note,
 //! and has Proxmox VE start the guest once its disks are ready. A start at boot is only deferred if
 //! that is sure to happen. In any doubt it becomes an [`ordinary_start`], in which the hook itself
-//! waits for Ceph.
+//! waits for Ceph. A guest whose own hookscript has run may get no second chance, so its start is
+//! left to Proxmox VE if it only lacks Ceph.
 //!
 //! The service keeps the guests that wait in its *ledger*. An *episode* is one request to start a
 //! guest, known by the time at which it began. An *objection* is a reason not to start the guest
@@ -30,6 +31,15 @@ pub struct StartAttempt {
     /// Whether the guest's own hookscript has run in this attempt. A later attempt runs it again,
     /// and many scripts then fail.
     pub has_script_run: bool,
+}
+
+/// The result of checking and repairing the guest's disks.
+pub struct DiskCheck<R> {
+    pub disks: DiskState,
+    /// Whether the start only lacks Ceph, and Proxmox VE may wait for that without the hook
+    /// ([`crate::plan::assessment::GuestReport::may_leave_wait_to_pve`]).
+    pub may_leave_wait_to_pve: bool,
+    pub report: R,
 }
 
 /// The hook's answer. The first may let the start go on, and all others refuse it.
@@ -67,12 +77,11 @@ enum Confirmation<R> {
     Refused(HookAnswer<R>),
 }
 
-/// Decides on a start. `check` checks and repairs the guest's disks, and returns their state with
-/// its report.
+/// Decides on a start. `check` checks and repairs the guest's disks.
 pub fn decide_start<R>(
     world: &impl World,
     attempt: StartAttempt,
-    check: &mut impl FnMut(Patience) -> (DiskState, R),
+    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
     let vmid = attempt.vmid;
     match attempt.starter {
@@ -86,20 +95,20 @@ pub fn decide_start<R>(
 /// Waits for the disks until the hook's deadline, and leaves no note. The caller then goes by the
 /// last check ([`crate::diagnose::start_verdict::StartVerdict::exit_of_hook`]). If Ceph is merely
 /// still late, that refuses only a person's start, and lets Proxmox VE try any other.
-fn ordinary_start<R>(check: &mut impl FnMut(Patience) -> (DiskState, R)) -> HookAnswer<R> {
-    let (_, report) = check(Patience::Deadline);
-    HookAnswer::ByDisks(report)
+fn ordinary_start<R>(check: &mut impl FnMut(Patience) -> DiskCheck<R>) -> HookAnswer<R> {
+    HookAnswer::ByDisks(check(Patience::Deadline).report)
 }
 
 /// Defers a start at boot if the disks are not ready, since waiting for Ceph would hold up all
 /// later guests.
 ///
 /// A guest whose own script has run may get no second chance. So it does not give way to an earlier
-/// guest, and is only deferred after [`wait_before_deferring`].
+/// guest. If it only lacks Ceph, its start goes on, because only Proxmox VE knows how long it waits
+/// for this guest. If that start fails, the service repeats it.
 fn start_at_boot<R>(
     world: &impl World,
     attempt: StartAttempt,
-    check: &mut impl FnMut(Patience) -> (DiskState, R),
+    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
     let StartAttempt { vmid, has_script_run, .. } = attempt;
     if !has_script_run {
@@ -107,18 +116,20 @@ fn start_at_boot<R>(
             return defer_behind(world, vmid, first, &reason, check);
         }
     }
-    let (disks, report) = check(Patience::Brief);
-    let Some(mut reason) = disks.reason().map(str::to_owned) else {
-        return HookAnswer::ByDisks(report);
+    let mut last = check(Patience::Brief);
+    let Some(mut reason) = last.disks.reason().map(str::to_owned) else {
+        return HookAnswer::ByDisks(last.report);
     };
     if let Some(answer) = answer_unless_deferrable(world, vmid, &reason, check) {
         return answer;
     }
     if has_script_run {
-        let (disks, report) = wait_before_deferring(&disks, check);
-        match disks.reason() {
-            Some(latest) => latest.clone_into(&mut reason),
-            None => return HookAnswer::ByDisks(report),
+        if !last.may_leave_wait_to_pve {
+            last = wait_before_deferring(&last.disks, check);
+        }
+        match last.disks.reason() {
+            Some(latest) if !last.may_leave_wait_to_pve => latest.clone_into(&mut reason),
+            _ => return HookAnswer::ByDisks(last.report),
         }
         // The service may have ended during the wait, or an administrator may have stepped in.
         if let Some(answer) = answer_unless_deferrable(world, vmid, &reason, check) {
@@ -131,17 +142,16 @@ fn start_at_boot<R>(
     }
 }
 
-/// Waits for disks that a brief check has not found ready, for as long as Proxmox VE alone would
-/// still start the guest. It gives Ceph 30 s, and is not stopped by the watch of a client that has
-/// died in the power cut.
+/// Gives a start that cannot be left to Proxmox VE a last chance before it is deferred: one full
+/// check, and the usual wait for a client that may have died in the power cut.
 fn wait_before_deferring<R>(
     disks: &DiskState,
-    check: &mut impl FnMut(Patience) -> (DiskState, R),
-) -> (DiskState, R) {
+    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
+) -> DiskCheck<R> {
     if disks.is_away() {
-        let (disks, report) = check(Patience::OneCheck);
-        if !matches!(disks, DiskState::InUse(_)) {
-            return (disks, report);
+        let full = check(Patience::OneCheck);
+        if !matches!(full.disks, DiskState::InUse(_)) {
+            return full;
         }
     }
     check(Patience::Deadline)
@@ -153,7 +163,7 @@ fn answer_unless_deferrable<R>(
     world: &impl World,
     vmid: u32,
     reason: &str,
-    check: &mut impl FnMut(Patience) -> (DiskState, R),
+    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> Option<HookAnswer<R>> {
     if !wait_for_service(world) {
         return Some(ordinary_start(check));
@@ -174,7 +184,7 @@ fn defer_behind<R>(
     vmid: u32,
     first: u32,
     reason: &str,
-    check: &mut impl FnMut(Patience) -> (DiskState, R),
+    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
     if !wait_for_service(world) {
         return ordinary_start(check);
@@ -194,27 +204,38 @@ fn answer_objection<R>(
     vmid: u32,
     objection: CloseReason,
     reason: &str,
-    check: &mut impl FnMut(Patience) -> (DiskState, R),
+    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
     match objection {
         CloseReason::GuestStopped | CloseReason::BulkStartStopped => {
             HookAnswer::CalledOff(objection)
         }
         CloseReason::SharesDisk(_) | CloseReason::Mapped(_) => {
-            // Without the hook, Proxmox VE would try this start and give Ceph 30 s, so do the same.
             world.report(FlowEvent::NotDeferred(vmid, &objection));
-            let (disks, _) = check(Patience::OneCheck);
-            if !disks.is_away() {
+            // This start is the guest's only one, so it is worth a longer check.
+            let full = check(Patience::OneCheck);
+            if !full.disks.is_away() {
                 return ordinary_start(check);
             }
             // By this note, the service finds the same objection and notifies root.
-            match write_note(world, vmid, BOOT_EPISODE, reason) {
-                NoteOutcome::Written => HookAnswer::CalledOff(objection),
-                NoteOutcome::Failed => ordinary_start(check),
+            if write_note(world, vmid, BOOT_EPISODE, reason) == NoteOutcome::Failed {
+                return ordinary_start(check);
             }
+            if full.may_leave_wait_to_pve && may_start_unchecked(world, vmid) {
+                return HookAnswer::ByDisks(full.report);
+            }
+            HookAnswer::CalledOff(objection)
         }
         _ => ordinary_start(check),
     }
+}
+
+/// Whether a guest that shares a disk may start although Ceph cannot say who uses that disk. The
+/// node is read anew, because an administrator may have stepped in during the check.
+fn may_start_unchecked(world: &impl World, vmid: u32) -> bool {
+    let Ok(node) = read_node(world) else { return false };
+    let is_wanted = matches!(node.objection(vmid), None | Some(CloseReason::SharesDisk(_)));
+    is_wanted && node.are_disks_idle(vmid)
 }
 
 /// Finds out whether a guest has to wait for one whose start was deferred. It does not if the node
@@ -260,7 +281,7 @@ fn holds_up_later_guests(node: &NodeReading, vmid: u32) -> bool {
 fn start_by_service<R>(
     world: &impl World,
     vmid: u32,
-    check: &mut impl FnMut(Patience) -> (DiskState, R),
+    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
     // Another guest's hookscript may start this one, and pass the service's environment on.
     if let Ok(ledger) = world.node().ledger() {
@@ -271,34 +292,34 @@ fn start_by_service<R>(
     if let Confirmation::Refused(answer) = confirm_start(world, vmid) {
         return answer;
     }
-    let report = match check(Patience::OneCheck) {
-        (DiskState::Ready, report) => report,
-        (DiskState::Away(reason) | DiskState::InUse(reason), _) => {
-            return defer_again(world, vmid, reason);
-        }
-    };
+    let DiskCheck { disks, report, .. } = check(Patience::OneCheck);
+    if let DiskState::Away(reason) | DiskState::InUse(reason) = disks {
+        return defer_again(world, vmid, reason);
+    }
     match confirm_start(world, vmid) {
         Confirmation::StillWanted => HookAnswer::ByDisks(report),
         Confirmation::Refused(answer) => answer,
     }
 }
 
-/// Makes sure that nobody has stopped the service or objected to the start that it has asked for.
+/// Makes sure that nobody has stopped the service, objected to the start that it has asked for, or
+/// taken the guest's place.
 fn confirm_start<R>(world: &impl World, vmid: u32) -> Confirmation<R> {
     if !wait_for_service(world) {
         // If the service is started again, the note keeps it from counting this attempt.
         write_note(world, vmid, BOOT_EPISODE, "");
         return Confirmation::Refused(HookAnswer::ServiceStopped);
     }
-    let node = match read_node(world) {
+    let mut node = match read_node(world) {
         Ok(node) => node,
         Err(error) => {
             let reason = format!("cannot tell whether it is still wanted: {error}");
             return Confirmation::Refused(defer_again(world, vmid, reason));
         }
     };
-    match node.objection(vmid) {
-        Some(objection) => Confirmation::Refused(HookAnswer::CalledOff(objection)),
+    node.read_mounts(world.node(), &[vmid]);
+    match node.objection(vmid).or(node.occupant(vmid)) {
+        Some(reason) => Confirmation::Refused(HookAnswer::CalledOff(reason)),
         None => Confirmation::StillWanted,
     }
 }
@@ -314,9 +335,9 @@ fn defer_again<R>(world: &impl World, vmid: u32, reason: String) -> HookAnswer<R
 fn start_by_program<R>(
     world: &impl World,
     vmid: u32,
-    check: &mut impl FnMut(Patience) -> (DiskState, R),
+    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
-    let (disks, report) = check(Patience::Deadline);
+    let DiskCheck { disks, report, .. } = check(Patience::Deadline);
     if let DiskState::Away(reason) = disks {
         open_ha_episode(world, vmid, &reason);
     }

@@ -2,6 +2,7 @@
 //! boot.
 
 use crate::facts::boot::Starter;
+use crate::facts::claims::DeviceMount;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,6 +37,9 @@ pub struct Ledger {
     /// Since when guests have been waiting, and whether root got a mail about it.
     pub waiting_since: Option<Duration>,
     pub is_mailed: bool,
+    /// The mounts of each guest's devices from before it began to wait, such as those of fstab.
+    #[serde(default)]
+    pub earlier_mounts: BTreeMap<u32, Vec<DeviceMount>>,
 }
 
 impl Ledger {
@@ -133,6 +137,13 @@ pub enum CloseReason {
     SharesDisk(u32),
     /// Somebody has mapped one of its disks, at the device with this number.
     Mapped(u32),
+    /// Somebody has mounted one of its devices, or else uses it as swap space.
+    Mounted {
+        device: String,
+        directory: Option<String>,
+    },
+    /// Somebody has started this other guest, which its own hookscript might shut down.
+    Rival(u32),
     InUse,
     /// Its last try failed, with this error of Proxmox VE.
     Failed(Option<String>),

@@ -7,8 +7,9 @@
 //! 1. **Each file has one writer, and nothing is deleted.** The hook writes notes. The service
 //!    keeps the [`ledger`], in which a guest only moves forward. The reboot cleans up.
 //! 2. **Ask Ceph, then read the node, then decide without I/O** ([`round`]).
-//! 3. **One function says whether a guest may start without a person:**
-//!    [`node_reading::NodeReading::objection`].
+//! 3. **One function says whether a guest may still start without a person:**
+//!    [`node_reading::NodeReading::objection`]. Just before that start,
+//!    [`node_reading::NodeReading::occupant`] says whether something else has its place.
 //! 4. **The hook does not wait for Ceph in a deferred start.** If it refuses, the service asks
 //!    again.
 //!
@@ -17,5 +18,6 @@
 pub mod hook;
 pub mod ledger;
 pub mod node_reading;
+pub mod rivals;
 pub mod round;
 pub mod service;

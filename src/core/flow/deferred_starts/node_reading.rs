@@ -3,6 +3,7 @@
 use crate::facts::boot::{
     ConfigLock, GuestFacts, HaState, Starter, TaskFacts, TaskKind, TaskStatus,
 };
+use crate::facts::claims::DeviceMount;
 use crate::flow::deferred_starts::ledger::{
     CloseReason, EntryState, HookNote, Ledger, LedgerEntry, WaitingGuest,
 };
@@ -16,6 +17,9 @@ use std::time::Duration;
 pub fn apply_settings(facts: &mut GuestFacts, settings: &GuestSettings) {
     facts.should_run &= settings.mode != Mode::Off;
     facts.may_be_deferred = settings.mode.acts() && !settings.late_start.is_zero();
+    for disk in &mut facts.claims.disks {
+        disk.is_listed_as_shared = settings.shared_disks.contains(&disk.key);
+    }
 }
 
 /// Whether the guest's last start has failed or was stopped. A QEMU process then does not prove
@@ -36,6 +40,8 @@ pub struct NodeReading {
     /// The VMs whose failed start has left a QEMU that does not answer. Only
     /// [`NodeReading::read_with_qemus`] looks for them.
     pub silent: BTreeSet<u32>,
+    /// The mounts of the devices of those guests for which [`NodeReading::read_mounts`] has looked.
+    pub mounts: BTreeMap<u32, Vec<DeviceMount>>,
 }
 
 impl NodeReading {
@@ -54,7 +60,7 @@ impl NodeReading {
             }
         }
         record_bulk_starts(&mut ledger, &tasks);
-        Ok(Self { tasks, notes, guests, ledger, silent: BTreeSet::new() })
+        Ok(Self { tasks, notes, guests, ledger, silent: BTreeSet::new(), mounts: BTreeMap::new() })
     }
 
     /// Also asks each QEMU that a failed start has left behind. A hook does not do this, because a
@@ -79,6 +85,20 @@ impl NodeReading {
             }
         }
         Ok(node)
+    }
+
+    /// Looks for mounts of these guests' devices. That reads the files of every process, so it is
+    /// only done for guests that are about to be started.
+    pub fn read_mounts(&mut self, reader: &impl NodeReader, vmids: &[u32]) {
+        let mut devices = BTreeMap::new();
+        for (&vmid, guest) in &self.guests {
+            if vmids.contains(&vmid) && !guest.claims.devices().is_empty() {
+                devices.insert(vmid, guest.claims.devices());
+            }
+        }
+        if !devices.is_empty() {
+            self.mounts = reader.mounts(&devices);
+        }
     }
 
     /// Whether the guest has a process, but has not been seen to run in its episode.
@@ -107,12 +127,15 @@ impl NodeReading {
         if !is_wanted {
             return Some(CloseReason::Unwanted);
         }
-        for sharer in &guest.sharers {
+        // Two guests that both start unattended share a disk on purpose, and Ceph shows its user.
+        for sharer in guest.sharers.iter().filter(|sharer| !sharer.starts_unattended) {
             if sharer.runs || sharer.written.is_some_and(|written| written >= episode) {
                 return Some(CloseReason::SharesDisk(sharer.vmid));
             }
         }
-        guest.mapped.map(CloseReason::Mapped)
+        self.taker_of_disk(vmid)
+            .map(CloseReason::SharesDisk)
+            .or(guest.mapped.map(CloseReason::Mapped))
     }
 
     /// Returns the objection, if any, that follows from a task in the guest's episode.
@@ -142,7 +165,7 @@ impl NodeReading {
             && self.ledger.starter_at(task.begun) != Some(Starter::Person)
     }
 
-    fn episode(&self, vmid: u32) -> Duration {
+    pub(super) fn episode(&self, vmid: u32) -> Duration {
         self.ledger.entries.get(&vmid).map_or(Duration::ZERO, |entry| entry.episode)
     }
 
@@ -198,7 +221,11 @@ impl NodeReading {
 
     /// Whether a start of the guest has succeeded in its episode.
     pub fn has_started(&self, vmid: u32) -> bool {
-        let mut tasks = self.tasks.iter().filter(|task| task.begun >= self.episode(vmid));
+        self.has_started_since(vmid, self.episode(vmid))
+    }
+
+    pub(super) fn has_started_since(&self, vmid: u32, since: Duration) -> bool {
+        let mut tasks = self.tasks.iter().filter(|task| task.begun >= since);
         tasks.any(|task| task.kind == TaskKind::Start(vmid) && task.status == TaskStatus::Done)
     }
 
@@ -215,17 +242,33 @@ impl NodeReading {
     }
 
     /// Returns the guests that should run but are stopped, unless Proxmox VE or HA is about to
-    /// start them. Each comes with the objection that would remain if a user requested its start
-    /// `now`.
-    pub fn startable(mut self, now: Duration) -> Vec<(u32, Option<CloseReason>)> {
+    /// start them. Each comes with the reason, if any, that would keep it down if a user requested
+    /// its start `now`.
+    pub fn startable(
+        mut self,
+        reader: &impl NodeReader,
+        now: Duration,
+    ) -> Vec<(u32, Option<CloseReason>)> {
         let mut vmids = Vec::new();
+        let mut rivals = BTreeMap::new();
         for (&vmid, guest) in &self.guests {
-            if self.is_startable(vmid, guest) {
-                vmids.push(vmid);
+            if !self.is_startable(vmid, guest) {
+                continue;
+            }
+            vmids.push(vmid);
+            // The new episode must not hide a rival that was started while the guest was waiting.
+            if self.ledger.entries.contains_key(&vmid) && !self.has_started(vmid) {
+                rivals.extend(self.rival(vmid).map(|rival| (vmid, CloseReason::Rival(rival))));
             }
         }
         self.ledger.open_episodes(&vmids, now);
-        vmids.into_iter().map(|vmid| (vmid, self.objection(vmid))).collect()
+        self.read_mounts(reader, &vmids);
+        let mut startable = Vec::new();
+        for vmid in vmids {
+            let reason = self.objection(vmid).or(self.occupant(vmid)).or(rivals.remove(&vmid));
+            startable.push((vmid, reason));
+        }
+        startable
     }
 
     /// Whether the guest should run but is down, and neither the boot nor HA is going to start it.

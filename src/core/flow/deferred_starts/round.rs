@@ -89,6 +89,7 @@ impl Round {
             let state = self.advance(vmid, waiting, &mut failed);
             self.node.ledger.entries.insert(vmid, LedgerEntry { state, ..entry });
         }
+        self.give_up_displaced_guests();
         let start = if self.is_bulk_start_running() { Vec::new() } else { self.due_in_order() };
         let hand_back = self.due_for_ha();
         self.record_requests(&start, &hand_back);
@@ -192,6 +193,22 @@ impl Round {
             return closed(CloseReason::TimedOut);
         }
         EntryState::Waiting(waiting)
+    }
+
+    /// Gives up the guests that the service could start now, but whose place is taken.
+    fn give_up_displaced_guests(&mut self) {
+        let mut displaced = BTreeMap::new();
+        for (vmid, waiting) in self.node.waiting() {
+            let is_up_to_service = matches!(self.ha(vmid), None | Some(HaState::GaveUp));
+            if is_up_to_service && self.is_ready(vmid, waiting) {
+                displaced.extend(self.node.occupant(vmid).map(|occupant| (vmid, occupant)));
+            }
+        }
+        for (vmid, entry) in &mut self.node.ledger.entries {
+            if let Some(occupant) = displaced.remove(vmid) {
+                entry.state = closed(occupant);
+            }
+        }
     }
 
     /// Records the state of the guest's disks, and since when they have been in it.
@@ -421,6 +438,7 @@ mod tests {
                 ..Ledger::default()
             },
             silent: Default::default(),
+            mounts: BTreeMap::new(),
         }
     }
 

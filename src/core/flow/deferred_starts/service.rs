@@ -2,10 +2,11 @@
 //! is waiting.
 
 use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, EntryState, Ledger};
-use crate::flow::deferred_starts::node_reading::NodeReading;
+use crate::flow::deferred_starts::node_reading::{NodeReading, has_failed_to_start};
 use crate::flow::deferred_starts::round::{Round, ServiceFacts};
 use crate::flow::world::{BootStatus, FlowEvent, NodeReader, World};
 use anyhow::Result;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Between two rounds.
@@ -56,6 +57,9 @@ impl Service {
         let mut ledger = world.node().ledger()?;
         // An earlier service may have been killed while it waited for Ceph.
         let was_ceph_late = ledger.is_open;
+        if !ledger.is_open && vmids.is_empty() {
+            record_earlier_mounts(world.node(), &mut ledger);
+        }
         ledger.is_open = true;
         ledger.open_episodes(vmids, asked_at);
         world.write_ledger(&ledger)?;
@@ -103,7 +107,8 @@ impl Service {
 
         // Read the units before the tasks that they create.
         let units = world.units()?;
-        let node = NodeReading::read_with_qemus(world.node())?;
+        let mut node = NodeReading::read_with_qemus(world.node())?;
+        node.read_mounts(world.node(), &guests_that_may_be_due(&node, &disks));
         if units.is_shutting_down {
             return Ok(AfterRound::End(ServiceEnd::ShuttingDown));
         }
@@ -218,6 +223,24 @@ impl Service {
             self.last_status = (now, status.clone());
         }
     }
+}
+
+/// Records the mounts that Proxmox VE alone would start the guests beside. That does not apply to a
+/// guest whose start has already failed. If the node cannot be read, every mount counts as new.
+fn record_earlier_mounts(reader: &impl NodeReader, ledger: &mut Ledger) {
+    let Ok(mut node) = NodeReading::read(reader) else { return };
+    let mut vmids = Vec::from_iter(node.guests.keys().copied());
+    vmids.retain(|vmid| !has_failed_to_start(&node.tasks, *vmid));
+    node.read_mounts(reader, &vmids);
+    ledger.earlier_mounts.extend(node.mounts);
+}
+
+/// Returns the guests that this round may start, given the `disks` that it has checked.
+fn guests_that_may_be_due(node: &NodeReading, disks: &BTreeMap<u32, DiskState>) -> Vec<u32> {
+    let mut vmids = Vec::from_iter(node.waiting().map(|(vmid, _)| vmid));
+    vmids.extend(disks.keys());
+    vmids.retain(|vmid| disks.get(vmid).is_none_or(|state| *state == DiskState::Ready));
+    vmids
 }
 
 /// Whether a guest waits for its disks or for a hung QEMU, and not just for its turn.

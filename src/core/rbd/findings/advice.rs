@@ -323,6 +323,9 @@ advice! {
     StartGuestsThatAreDown Anytime
         "`rbd-preflight start --all --onboot` lists the guests that are down, and asks whether to \
             start them";
+    UndoFirstPreStart Anytime
+        "Its own hookscript has run for each try, without a post-stop in between. If the script \
+            cannot run twice and the guest is still down, undo what its first pre-start has set up";
     FixAndStartAgain { vmid } Anytime
         "Fix that, and run `rbd-preflight start {vmid}` again";
     StartAfterBackup { vmid } Anytime

@@ -1,8 +1,9 @@
 //! A node whose answers the test gives, and which records what the hook and the service do.
 
 use super::*;
+use crate::facts::claims::DeviceMount;
 use crate::flow::deadlines::Patience;
-use crate::flow::deferred_starts::hook::{HookAnswer, StartAttempt, decide_start};
+use crate::flow::deferred_starts::hook::{DiskCheck, HookAnswer, StartAttempt, decide_start};
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
 use crate::flow::deferred_starts::service::{Service, ServiceEnd};
 use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
@@ -31,6 +32,8 @@ pub struct FakeNode {
     /// The answers to the next checks, before `disks` applies.
     pub first_answers: RefCell<VecDeque<DiskState>>,
     pub has_script_run: bool,
+    /// Whether Ceph's absence is all that stops the start, whenever a check finds it away.
+    pub may_leave_wait_to_pve: bool,
     pub during_check: fn(&FakeNode),
     pub before_qemu_answers: fn(&FakeNode),
     /// Whether Ceph is away for another reason in each check.
@@ -59,6 +62,7 @@ impl FakeNode {
             disks: DiskState::Ready,
             first_answers: RefCell::default(),
             has_script_run: false,
+            may_leave_wait_to_pve: false,
             during_check: |_| (),
             before_qemu_answers: |_| (),
             has_changing_reason: false,
@@ -105,7 +109,9 @@ impl FakeNode {
         let attempt = StartAttempt { vmid: VMID, starter, has_script_run: self.has_script_run };
         decide_start(self, attempt, &mut |patience| {
             self.checks.borrow_mut().push(patience);
-            (self.check(), ())
+            let disks = self.check();
+            let may_leave_wait_to_pve = self.may_leave_wait_to_pve && disks.is_away();
+            DiskCheck { disks, may_leave_wait_to_pve, report: () }
         })
     }
 
@@ -158,6 +164,9 @@ impl NodeReader for FakeNode {
     fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32> {
         (self.before_qemu_answers)(self);
         vmids.iter().copied().filter(|vmid| self.state.borrow().silent.contains(vmid)).collect()
+    }
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+        self.state.borrow().mounts(devices)
     }
     fn ledger(&self) -> Result<Ledger> {
         self.call(Fault::ReadLedger)?;

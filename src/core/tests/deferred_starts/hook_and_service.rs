@@ -200,7 +200,23 @@ fn a_guest_whose_script_has_run_is_not_deferred_behind_another() {
 }
 
 #[test]
-fn a_guest_whose_script_has_run_is_deferred_only_after_a_wait() {
+fn a_guest_whose_script_has_run_is_left_to_proxmox_ve_if_it_only_lacks_ceph() {
+    use Patience::{Brief, Deadline};
+    let (away, in_use) = (DiskState::Away(String::new()), DiskState::InUse(String::new()));
+    for (answers, checks) in
+        [(vec![away.clone()], vec![Brief]), (vec![in_use, away], vec![Brief, Deadline])]
+    {
+        let node = FakeNode { may_leave_wait_to_pve: true, ..after_script(&answers) };
+        assert_eq!(node.hook(Starter::Boot), HookAnswer::ByDisks(()));
+        assert_eq!(node.checks.take(), checks);
+        assert!(node.notes().unwrap().is_empty(), "later guests do not wait for it");
+    }
+    let without_script = FakeNode { may_leave_wait_to_pve: true, ..FakeNode::without_ceph() };
+    assert!(without_script.defers_at_boot());
+}
+
+#[test]
+fn any_other_guest_whose_script_has_run_is_deferred_only_after_a_wait() {
     use Patience::{Brief, Deadline, OneCheck};
     let away = || DiskState::Away("no Ceph".to_owned());
     let in_use = || DiskState::InUse("a watcher".to_owned());
@@ -222,6 +238,7 @@ fn a_guest_whose_script_has_run_is_deferred_only_after_a_wait() {
 fn a_stop_before_or_during_that_wait_calls_the_start_off() {
     let called_off = HookAnswer::CalledOff(CloseReason::GuestStopped);
     let mut node = after_script(&[DiskState::Away(String::new())]);
+    node.may_leave_wait_to_pve = true;
     node.state().add_stop();
     assert_eq!(node.hook(Starter::Boot), called_off);
 

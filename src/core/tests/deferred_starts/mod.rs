@@ -6,6 +6,7 @@ mod fake_node;
 mod hook_and_service;
 mod node_reading;
 mod reports;
+mod rivals;
 mod rounds;
 
 use crate::facts::boot::{DiskSharer, GuestFacts, Starter, TaskFacts, TaskKind, TaskStatus, Units};
@@ -29,8 +30,8 @@ fn failed() -> TaskStatus {
 
 /// A node with one guest, whose start was deferred.
 fn deferred() -> NodeReading {
-    let (tasks, notes, guests, silent) = Default::default();
-    let mut node = NodeReading { tasks, notes, guests, ledger: Ledger::default(), silent };
+    let (tasks, notes, guests, silent, mounts) = Default::default();
+    let mut node = NodeReading { tasks, notes, guests, ledger: Ledger::default(), silent, mounts };
     node.add_waiting(VMID);
     node
 }
@@ -68,7 +69,13 @@ impl NodeReading {
     }
 
     fn add_sharer(&mut self, runs: bool, written: u64) {
-        self.guest().sharers.push(DiskSharer { vmid: OTHER, runs, written: Some(secs(written)) });
+        let written = Some(secs(written));
+        self.guest().sharers.push(DiskSharer {
+            vmid: OTHER,
+            starts_unattended: false,
+            runs,
+            written,
+        });
     }
 }
 
@@ -108,6 +115,10 @@ fn a_guest_starts_unattended_only_if_nobody_has_intervened_in_its_episode() {
         &[
             ("it ran in an earlier episode", |it| it.add_start(49, Done)),
             ("its disk was shared before", |it| it.add_sharer(false, 49)),
+            ("a guest that also starts at boot has its disk", |it| {
+                it.add_sharer(true, 50);
+                it.guest().sharers[0].starts_unattended = true;
+            }),
             ("another guest's tasks", |it| {
                 it.add_task(TaskKind::Start(OTHER), 50, Done);
                 it.add_task(TaskKind::Start(OTHER), 51, Stopped);

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::facts::boot::{ConfigLock, HaState};
+use crate::facts::claims::DeviceMount;
 use crate::flow::deferred_starts::ledger::HookNote;
 use crate::flow::deferred_starts::node_reading::apply_settings;
 use crate::flow::world::NodeReader;
@@ -23,6 +24,11 @@ impl NodeReader for NodeReading {
     }
     fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32> {
         vmids.iter().copied().collect()
+    }
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+        let mut mounts = self.mounts.clone();
+        mounts.retain(|vmid, _| devices.contains_key(vmid));
+        mounts
     }
     fn ledger(&self) -> Result<Ledger> {
         Ok(self.ledger.clone())
@@ -86,8 +92,8 @@ fn a_qemu_is_only_asked_if_a_failed_start_may_have_left_it() {
 
 #[test]
 fn a_person_can_only_ask_for_guests_that_are_down_and_that_nothing_else_will_start() {
-    let is_startable = |it: &NodeReading| it.clone().startable(secs(100)) == [(VMID, None)];
-    let is_listed = |it: &NodeReading| !it.clone().startable(secs(100)).is_empty();
+    let is_startable = |it: &NodeReading| it.clone().startable(it, secs(100)) == [(VMID, None)];
+    let is_listed = |it: &NodeReading| !it.clone().startable(it, secs(100)).is_empty();
     holds_unless(
         deferred,
         is_listed,

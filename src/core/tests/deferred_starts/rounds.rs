@@ -229,7 +229,7 @@ fn a_guest_whose_qemu_does_not_answer_waits_without_using_up_a_try() {
     assert!(decision.start.is_empty() && decision.failed.is_empty() && !decision.is_last);
     assert_eq!(decision.node.status(true).silent, [VMID].into());
     assert_eq!(waiting(&mut decision.node, VMID).failures, 0);
-    assert_eq!(hung().node.startable(secs(200)), [(VMID, None)]);
+    assert_eq!(hung().node.startable(&hung().node, secs(200)), [(VMID, None)]);
 
     let mut it = hung();
     waiting(&mut it.node, VMID).asked = None;

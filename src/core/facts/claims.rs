@@ -1,0 +1,107 @@
+//! What a guest takes for itself on its node, and may have to give up to another guest or the host.
+
+use serde::{Deserialize, Serialize};
+
+/// What a guest's config claims.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Claims {
+    pub disks: Vec<WrittenDisk>,
+    /// The volume ID of its own hookscript, whether or not our hook calls it.
+    pub script: Option<String>,
+    pub pci_devices: Vec<PciDevice>,
+}
+
+impl Claims {
+    /// Whether this guest's own hookscript may be there to take turns with the other guest.
+    pub fn may_take_turns_with(&self, other: &Self) -> bool {
+        let is_contested = |own: &PciDevice| other.pci_devices.iter().any(|it| own.overlaps(it));
+        self.script.is_some()
+            && (self.script == other.script || self.pci_devices.iter().any(is_contested))
+    }
+
+    /// Returns the paths of the disks that are devices of this node.
+    pub fn devices(&self) -> Vec<&str> {
+        let names = self.disks.iter().map(|disk| disk.name.as_str());
+        names.filter(|name| name.starts_with("/dev/")).collect()
+    }
+}
+
+/// A disk that a guest writes to, on any storage or passed through.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WrittenDisk {
+    /// The config key: `scsi1`, `mp0`.
+    pub key: String,
+    /// Its volume ID without a linked clone's base, or its path. Links under /dev are resolved.
+    pub name: String,
+    pub is_on_ceph: bool,
+    /// Whether its line has `shared=1`.
+    pub is_marked_shared: bool,
+    /// Whether the setting `shared_disks` lists it.
+    pub is_listed_as_shared: bool,
+}
+
+impl WrittenDisk {
+    pub fn is_meant_to_be_shared(&self) -> bool {
+        self.is_marked_shared || self.is_listed_as_shared
+    }
+}
+
+/// A device in a `hostpci` line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PciDevice {
+    /// The name of a resource mapping.
+    Mapped(String),
+    /// `0000:01:00`, and one of its functions or else all of them.
+    Slot { slot: String, function: Option<String> },
+}
+
+impl PciDevice {
+    /// Parses an address such as `01:00` or `0000:01:00.1`.
+    pub fn at(address: &str) -> Self {
+        let (slot, function) = match address.split_once('.') {
+            Some((slot, function)) => (slot, Some(function.to_owned())),
+            None => (address, None),
+        };
+        let has_domain = slot.matches(':').count() > 1;
+        let slot = if has_domain { slot.to_owned() } else { format!("0000:{slot}") };
+        Self::Slot { slot, function }
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Slot { slot: whole, function: None }, Self::Slot { slot, .. })
+            | (Self::Slot { slot, .. }, Self::Slot { slot: whole, function: None }) => {
+                slot == whole
+            }
+            _ => self == other,
+        }
+    }
+}
+
+/// A file system or swap space on a guest's device, on a partition of it, or on a device that is
+/// stacked on either.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceMount {
+    /// The name in sysfs of the device that is mounted: `sdb1`, `dm-3`.
+    pub device: String,
+    /// `None` for swap space.
+    pub directory: Option<String>,
+    /// The container that it is mounted for, if any.
+    pub guest: Option<u32>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slot_without_a_function_is_the_same_device_as_each_of_its_functions() {
+        let overlap = |one: &str, other: &str| {
+            let (one, other) = (PciDevice::at(one), PciDevice::at(other));
+            assert_eq!(one.overlaps(&other), other.overlaps(&one));
+            one.overlaps(&other)
+        };
+        assert!(overlap("01:00", "0000:01:00.1") && overlap("01:00.1", "0000:01:00.1"));
+        assert!(!overlap("01:00.0", "01:00.1") && !overlap("01:00", "0001:01:00"));
+    }
+}
