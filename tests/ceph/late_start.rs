@@ -4,7 +4,9 @@
 //! timing.
 
 mod etc_pve;
+mod last_look;
 mod own_script;
+mod taken_place;
 
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
@@ -145,10 +147,32 @@ impl Boot {
         });
     }
 
+    /// Boots with Ceph unreachable, and waits until the service has these guests in its ledger. The
+    /// hook does not defer those that are `timing_out`, so their start fails in Proxmox VE.
+    fn miss_ceph(&mut self, guests: &[u32], timing_out: &[u32]) {
+        for vmid in timing_out {
+            self.node.write(&format!("/fakes.fail/{vmid}"), "1\nstart failed: got timeout\n");
+        }
+        self.defer(&[]);
+        self.wait_for("the service to notice", |boot| {
+            let ledger = read_ledger(&Root::new(boot.node.path("/"))).unwrap();
+            guests.iter().all(|vmid| ledger.entries.contains_key(vmid))
+        });
+    }
+
     /// Writes the log of a task that starts now, and returns its path.
     fn task(&self, kind: &str, id: &str, text: &str) -> PathBuf {
+        self.task_of(std::process::id(), since_boot().as_millis() / 10, kind, id, text)
+    }
+
+    /// Begins a task that lasts as long as this process.
+    fn running_task(&self, pid: u32, kind: &str, id: &str) {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+        self.task_of(pid, stat.split(' ').nth(21).unwrap().parse().unwrap(), kind, id, "");
+    }
+
+    fn task_of(&self, pid: u32, begun: u128, kind: &str, id: &str, text: &str) -> PathBuf {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-        let (pid, begun) = (std::process::id(), since_boot().as_millis() / 10);
         let upid = format!("UPID:pve1:{pid:08X}:{begun:08X}:{at:08X}:{kind}:{id}:root@pam:");
         self.node.write(&format!("/var/log/pve/tasks/0/{upid}"), text);
         self.node.path(&format!("/var/log/pve/tasks/0/{upid}"))
@@ -416,7 +440,7 @@ fn only_a_config_that_may_be_new_holds_a_guest_back() {
     });
     let earlier_boot = format!("UPID:pve1:00000001:00000001:60000010:qmstart:{copied}:root@pam:");
     boot.node.write(&format!("/var/log/pve/tasks/0/{earlier_boot}"), "TASK OK\n");
-    boot.defer(&[copied, in_a_pair]);
+    boot.miss_ceph(&guests, &[doubtful]);
     boot.node.lab.resume("all");
     boot.await_end();
     assert!(boot.runs(copied) && boot.runs(in_a_pair) && !boot.runs(doubtful), "{}", boot.said());
@@ -424,9 +448,27 @@ fn only_a_config_that_may_be_new_holds_a_guest_back() {
     let log = boot.logs("qmstart").into_iter().find(|it| it.0.ends_with(&format!(":{doubtful}")));
     let log = log.unwrap().1;
     assert!(log.contains(&why) && !log.contains("start deferred"), "{log}");
+    assert!(log.ends_with("got timeout\n"), "Proxmox VE has had its own try: {log}");
     assert!(boot.mails().contains(&why) && boot.check_all().contains(&why), "{}", boot.mails());
     let by_hand = boot.run(&program(), &["start", "--all", "--onboot", "--yes"]);
     assert!(by_hand.code == 0 && boot.runs(doubtful), "{by_hand:?}");
+}
+
+/// While Ceph is away, nothing shows whether a guest on another node is using the disk.
+#[test]
+fn a_guest_that_shares_a_disk_starts_unchecked_only_beside_a_stopped_guest_of_this_node() {
+    let mut boot = Boot::new();
+    boot.node.append("/etc/rbd-preflight/config.yaml", "check_deadline: 4\n");
+    let guests = ["order=1,up=0"; 2].map(|startup| boot.guest(startup));
+    for (vmid, node) in guests.into_iter().zip(["pve1", "pve2"]) {
+        let config = format!("/etc/pve/nodes/{node}/qemu-server/{}.conf", new_vmid());
+        boot.node.write(&config, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
+    }
+    boot.defer(&guests);
+    boot.node.lab.resume("all");
+    boot.await_end();
+    assert_eq!(boot.started(), guests[..1], "{}", boot.log("qmstart"));
+    assert_eq!(boot.mails().matches("has one of its disks too").count(), 1, "{}", boot.mails());
 }
 
 /// Another client has the disk open, and closes it after the service has given up on the guest.
@@ -1009,7 +1051,10 @@ fn inactive_placement_groups_keep_no_guest_down_whose_image_answers() {
     }
     for group in groups {
         boot.wait_for(&format!("{group} to move to osd.0"), |_| {
-            let query = json(&format!("pg {group} query"));
+            // The new primary answers ENOENT until it has the group.
+            let words = ["pg", &group, "query", "--format", "json"];
+            let answer = boot.node.lab.limited("ceph", &words).output().unwrap().stdout;
+            let query: serde_json::Value = serde_json::from_slice(&answer).unwrap_or_default();
             query["state"] == "active+clean" && query["acting"] == serde_json::json!([0])
         });
     }

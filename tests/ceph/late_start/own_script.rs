@@ -1,9 +1,9 @@
 //! Deferred starts of guests that have their own hookscript.
 
 use super::{Boot, given_up};
-use crate::common::executable;
 use crate::common::guest::{TOOLS, rom};
-use crate::common::node::{new_vmid, program};
+use crate::common::node::{DEFAULT, new_vmid, program};
+use crate::common::{Lab, executable};
 use std::time::Duration;
 
 const SNIPPET: &str = include_str!("../../../hooks/rbd-preflight");
@@ -17,6 +17,7 @@ const CANNOT_RUN_TWICE: &str = "case $2 in
     post-stop) rmdir set-up.$1 ;;
 esac
 ";
+const LEFT_TO_PVE: &str = "Proxmox VE continues with the start and waits for it";
 const REFUSAL: &str = "the other guest has the disk";
 
 /// Returns a script that refuses a start while the guest `other` is running.
@@ -26,7 +27,7 @@ fn refuses_beside(other: u32) -> String {
 
 impl Boot {
     /// Creates a VM whose own script has this text, and is called by our snippet.
-    fn guest_with_script(&self, startup: &str, script: &str) -> u32 {
+    pub(super) fn guest_with_script(&self, startup: &str, script: &str) -> u32 {
         let vmid = self.guest(startup);
         let name = format!("{vmid}.sh");
         let ours = format!("rbd-preflight+local+{name}");
@@ -37,11 +38,16 @@ impl Boot {
         executable(&self.node.path(&format!("/var/lib/vz/snippets/{ours}")), &snippet);
         let script = format!("{PREAMBLE}{script}");
         executable(&self.node.path(&format!("/var/lib/vz/snippets/{name}")), &script);
+        self.set_hookscript(vmid, Some(&format!("local:snippets/{ours}")));
+        vmid
+    }
+
+    pub(super) fn set_hookscript(&self, vmid: u32, volid: Option<&str>) {
         let config = std::fs::read_to_string(self.config_file(vmid)).unwrap();
         let others = config.lines().filter(|line| !line.starts_with("hookscript:"));
-        let others: String = others.map(|line| format!("{line}\n")).collect();
-        self.node.vm(vmid, &format!("{others}hookscript: local:snippets/{ours}\n"));
-        vmid
+        let mut config: String = others.map(|line| format!("{line}\n")).collect();
+        config.extend(volid.map(|volid| format!("hookscript: {volid}\n")));
+        self.node.vm(vmid, &config);
     }
 
     fn use_real_qemu(&self, vmid: u32) {
@@ -55,12 +61,20 @@ impl Boot {
         executable(&self.node.path(&format!("/fakes.qemu/{vmid}")), &qemu);
     }
 
-    fn read(&self, file: &str) -> String {
+    pub(super) fn read(&self, file: &str) -> String {
         std::fs::read_to_string(self.node.path(file)).unwrap_or_default()
     }
 
-    fn pre_starts(&self, vmid: u32) -> usize {
+    pub(super) fn pre_starts(&self, vmid: u32) -> usize {
         self.read(&format!("/calls.{vmid}")).matches("pre-start").count()
+    }
+
+    /// Waits until the guest's hook has ended in pre-start, and its output is in the task log.
+    fn await_hook(&self, vmid: u32) {
+        self.wait_for("the hook to end", |boot| {
+            let title = format!("VM {vmid} on pve1: ");
+            boot.log("qmstart").contains(&title)
+        });
     }
 
     /// Creates a VM that needs no Ceph, and does not start at boot.
@@ -84,13 +98,13 @@ impl Boot {
 }
 
 #[test]
-fn a_script_that_has_changed_its_answer_keeps_a_deferred_guest_down() {
+fn a_script_that_has_changed_its_answer_keeps_a_waiting_guest_down() {
     let mut boot = Boot::new();
     let settings = "connect_timeout: 3\ncheck_deadline: 8\nwatcher_grace: 2\n";
     boot.node.write("/etc/rbd-preflight/config.yaml", settings);
     let rival = boot.spare_guest();
     let vmid = boot.guest_with_script("order=1,up=0", &refuses_beside(rival));
-    boot.defer(&[vmid]);
+    boot.miss_ceph(&[vmid], &[vmid]);
     boot.assert_script_has_last_word(vmid, rival);
 
     // Once the script agrees, the mail's command starts the guest.
@@ -119,33 +133,98 @@ fn after_a_long_outage_only_a_script_that_can_run_twice_gets_its_guest_back() {
     let tolerant = boot.guest_with_script("order=1,up=0", "");
     let strict = boot.guest_with_script("order=1,up=0", CANNOT_RUN_TWICE);
     boot.use_real_qemu(tolerant);
-    boot.defer(&[tolerant, strict]);
+    boot.miss_ceph(&[tolerant, strict], &[tolerant, strict]);
     boot.recover(&[tolerant]);
     assert_eq!(boot.pre_starts(tolerant), 2);
     let mails = boot.mails();
     assert!(mails.contains(&format!("Guest {strict} stays down")), "{mails}");
-    assert!(mails.contains("File exists"), "{mails}");
+    assert!(mails.contains("File exists") && !mails.contains("VMID"), "{mails}");
+
+    // The steps of the mail bring the other guest back.
+    assert!(mails.contains("undo what its first pre-start has set up"), "{mails}");
+    assert!(mails.contains(&format!("`rbd-preflight check {strict}`")), "{mails}");
+    assert!(boot.run(&program(), &["check", &strict.to_string()]).stdout.contains("File exists"));
+    boot.await_end();
+    std::fs::remove_dir(boot.node.path(&format!("/set-up.{strict}"))).unwrap();
+    let ran = boot.run(&program(), &["start", "--all", "--onboot", "--yes"]);
+    assert!(ran.code == 0 && boot.runs(strict), "{ran:?}");
 
     let log = |boot: &Boot| boot.read(&format!("/run/lab-guest.{tolerant}"));
     boot.wait_for("the guest to write", |boot| log(boot).lines().count() > 3);
     assert!(!log(&boot).contains("error"), "{}", log(&boot));
 }
 
-/// Ceph returns after the time in which the hook has deferred the first guest.
+/// Proxmox VE waits 120 s or more for a large VM. Here Ceph returns after every check of the hook
+/// would have ended, and an earlier guest was deferred.
 #[test]
-fn after_a_short_outage_a_script_runs_once_although_an_earlier_guest_was_deferred() {
+fn a_script_runs_once_for_as_long_as_proxmox_ve_itself_waits_for_ceph() {
     let mut boot = Boot::new();
-    boot.node.append("/etc/rbd-preflight/config.yaml", "check_deadline: 90\n");
+    boot.node.append("/etc/rbd-preflight/config.yaml", "check_deadline: 4\n");
     let first = boot.guest("order=1,up=0");
     let second = boot.guest_with_script("order=2,up=0", CANNOT_RUN_TWICE);
+    boot.use_real_qemu(second);
     boot.node.lab.pause("all");
     boot.begin_service();
     boot.begin_starts();
-    boot.wait_for("the script to run", |boot| boot.pre_starts(second) == 1);
-    std::thread::sleep(Duration::from_secs(8));
+    boot.await_hook(second);
     assert!(boot.is_deferred(first) && !boot.is_deferred(second), "{}", boot.log("qmstart"));
+    assert!(boot.log("qmstart").contains(LEFT_TO_PVE), "{}", boot.log("qmstart"));
+    std::thread::sleep(Duration::from_secs(8));
     boot.recover(&[first, second]);
     assert_eq!(boot.pre_starts(second), 1);
+}
+
+/// Ceph says at once that it is paused or full, so no check waits for it.
+#[test]
+fn a_script_runs_once_although_the_cluster_is_paused_or_full_at_boot() {
+    let fill = ["nearfull", "backfillfull", "full"].map(|it| format!("osd set-{it}-ratio 0.0003"));
+    let pause = ["osd pause".to_owned()];
+    for (causes, cure) in [(&pause[..], "osd unpause"), (&fill[..], "osd set-full-ratio 0.95")] {
+        let mut boot = Boot::new();
+        boot.node.lab.rbd(&["create", "--size=16M", "--thick-provision", "filler"]);
+        let vmid = boot.guest_with_script("order=1,up=0", CANNOT_RUN_TWICE);
+        boot.use_real_qemu(vmid);
+        for cause in causes {
+            boot.node.lab.ceph(&Vec::from_iter(cause.split(' ')));
+        }
+        boot.wait_for("Ceph to say so", |boot| boot.node.check(vmid)["verdict"] == "blocked");
+        boot.begin_service();
+        boot.begin_starts();
+        boot.await_hook(vmid);
+        assert!(boot.log("qmstart").contains(LEFT_TO_PVE), "{}", boot.log("qmstart"));
+        boot.node.lab.ceph(&Vec::from_iter(cure.split(' ')));
+        boot.wait_for("the guest to run", |boot| boot.started() == [vmid]);
+        assert_eq!(boot.pre_starts(vmid), 1);
+    }
+}
+
+/// With `on_error: block`, no start goes on unchecked. Nor does one whose `rbd map` would fail.
+#[test]
+fn a_start_that_cannot_be_left_to_proxmox_ve_is_deferred_and_not_refused() {
+    for reason in ["the settings", "the blocklist", "the kernel's log"] {
+        let mut boot = Boot::new();
+        let vmid = boot.guest_with_script("order=1,up=0", "");
+        let other = format!("rbd/vm-{}-disk-0", new_vmid());
+        boot.node.image(&other, DEFAULT);
+        boot.node.mapped(&other);
+        match reason {
+            "the settings" => {
+                boot.node.append("/etc/rbd-preflight/config.yaml", "on_error: block\n")
+            }
+            "the blocklist" => {
+                boot.node.lab.ceph(&["osd", "blocklist", "add", "10.77.0.2:0/492268007"]);
+            }
+            _ => boot.node.write("/dev/kmsg", "4,1,1000,-;rbd: rbd0: write result -108\n"),
+        }
+        boot.node.lab.ceph(&["osd", "pause"]);
+        boot.begin_service();
+        boot.begin_starts();
+        boot.await_hook(vmid);
+        let log = boot.log("qmstart");
+        assert!(log.contains("start deferred"), "{reason}: {log}");
+        boot.node.lab.ceph(&["osd", "unpause"]);
+        boot.wait_for("the guest to run", |boot| boot.runs(vmid));
+    }
 }
 
 /// A power cut leaves the watch of the guest's old QEMU. Proxmox VE alone starts the guest anyway.
@@ -168,7 +247,7 @@ fn a_script_runs_once_although_a_dead_client_still_has_its_watch() {
 /// The files are those of release 0.3.6, whose own service would rely on the script's success.
 #[test]
 fn a_start_that_the_last_release_has_deferred_is_made_and_runs_the_script() {
-    let mut boot = Boot::on(crate::common::Lab::shared());
+    let mut boot = Boot::on(Lab::shared());
     let vmid = boot.guest_with_script("order=1,up=0", "");
     boot.task("startall", "", "TASK OK\n");
     boot.task("qmstart", &vmid.to_string(), "TASK ERROR: hookscript error\n");
