@@ -31,6 +31,8 @@
 //!   This is no excuse if Proxmox VE alone starts the guest.
 //! - A guest stays down if its own script fails in each of the service's tries, because it says no
 //!   by then, or cannot run twice.
+//! - Ceph may serve a disk only for the time in which the hook waits for a dead client's watch.
+//!   Proxmox VE alone ignores that watch, and starts the guest before the next outage.
 //! - A start may fail in an outage that is too short for the service to notice. It may also fail
 //!   for a reason other than Ceph, which a start at a slightly different time would not have met.
 //! - After HA has run a guest once, a start that fails before the hook is left to HA.
@@ -50,6 +52,7 @@ use rbd_preflight::flow::deferred_starts::service::ServiceEnd;
 use rbd_preflight::flow::world::FlowEvent;
 use rbd_preflight::settings::GuestSettings;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 /// How long it may take from the service's reading of the node to its request, if every call
@@ -150,6 +153,8 @@ pub struct History {
     /// When its hook last heard from Ceph, and whether the disks were not ready in some check.
     checked: Duration,
     was_late_at_boot: Option<Duration>,
+    /// When its hook first found another client on its disk.
+    first_saw_client: Option<Duration>,
     /// Starts that failed for another reason than Ceph and the guest itself.
     other_failures: u32,
     /// Deferred starts that failed: all, those that may count as tries, and those of QEMU itself.
@@ -201,6 +206,10 @@ impl Machine {
         if starter == Starter::Boot && *disks != DiskState::Ready {
             history.was_late_at_boot.get_or_insert(now);
         }
+    }
+
+    pub fn record_client(&mut self, vmid: u32, now: Duration) {
+        self.guest(vmid).history.first_saw_client.get_or_insert(now);
     }
 
     pub fn record_answer(
@@ -591,7 +600,16 @@ impl Machine {
             }
             let starts_alone = alone.history.has_started_safely && !history.has_ever_run;
             if starts_alone && self.has_only_one_chance(vmid, &alone.history) && !has_fault {
-                self.violation("8: the first guest's script has cost it its start");
+                let has_waited_into = |outage: &Range<Duration>| {
+                    history.first_saw_client.is_some_and(|at| {
+                        (at..at + self.scenario.settings.watcher_grace).contains(&outage.start)
+                    })
+                };
+                if self.outages(vmid).iter().any(has_waited_into) {
+                    self.outcome.excuses.insert(excuses::CEPH_LEAVES_DURING_WAIT);
+                } else {
+                    self.violation("8: the first guest's script has cost it its start");
+                }
             }
             let verdict = if history.deferred_at.is_some() {
                 Err("1: promised, and never started")

@@ -216,7 +216,11 @@ pub fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
 }
 
 fn check_once(p: &Process, vmid: u32, limit: Duration) -> DiskState {
-    p.ask_ceph(&[vmid], limit).remove(&vmid).expect("each guest has an answer")
+    let disks = p.ask_ceph(&[vmid], limit).remove(&vmid).expect("each guest has an answer");
+    if matches!(disks, DiskState::InUse(_)) {
+        p.machine().record_client(vmid, p.time());
+    }
+    disks
 }
 
 /// Checks until the disks are ready or the time is over, as `flow::repair` does.
