@@ -1,5 +1,6 @@
 //! `check`: reports what would block a start, and what `repair` would do. Read-only.
 
+use crate::base::secret::without_keys;
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
 use crate::change::session::GuestSession;
@@ -308,15 +309,14 @@ fn of_saved(file: &Path) -> Result<GuestReport> {
     Ok(assess(survey, &policy))
 }
 
-/// Writes a survey atomically.
+/// Writes a survey atomically, without the keys that somebody has pasted into a file.
 fn save(file: &Path, survey: &Survey) -> Result<()> {
     let write = || -> Result<()> {
         // Never follow a planted symlink, and never replace a symlink or device (`/dev/stdout`).
         let is_other = std::fs::symlink_metadata(file).is_ok_and(|meta| !meta.is_file());
         ensure!(!is_other, "that is not a regular file; name another one");
-        let mut text = serde_json::to_vec_pretty(survey)?;
-        text.push(b'\n');
-        Ok(whole(file, ".survey.", &text, |_| Ok(()))?)
+        let text = without_keys(&serde_json::to_string_pretty(survey)?) + "\n";
+        Ok(whole(file, ".survey.", text.as_bytes(), |_| Ok(()))?)
     };
     write().with_context(|| format!("cannot write the survey to {}", file.display()))
 }

@@ -1,6 +1,7 @@
 //! Formats guest reports and findings as text. `width` is the terminal width in columns. Without
 //! one, lines are not wrapped.
 
+use crate::base::secret::without_keys;
 use crate::base::bytes::shown_size;
 use crate::base::plain::plain;
 use crate::base::reading::{Reading, error_text};
@@ -611,6 +612,8 @@ const LONGEST_SHOWN: usize = 4000;
 
 /// Sanitizes untrusted text for a terminal, and truncates it if it is too long.
 fn shown(text: &str) -> String {
+    // The first few characters of a key could not be recognized.
+    let text = &without_keys(text);
     match text.char_indices().nth(LONGEST_SHOWN) {
         Some((end, _)) => plain(&text[..end]) + "…",
         None => plain(text),

@@ -29,7 +29,7 @@ use crate::read::pve::node::{find_guest, running};
 use crate::read::pve::task_log::Tasks;
 use crate::report::text;
 use crate::settings::policy::Policy;
-use crate::sys::process::masked;
+use crate::base::secret::masked;
 use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
 use anyhow::Result;

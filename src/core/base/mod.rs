@@ -1,4 +1,5 @@
-//! Small building blocks: a fact or why it is unknown, errnos, exit codes, dates, shell words.
+//! Small building blocks: a fact or why it is unknown, errnos, exit codes, dates, shell words,
+//! and the masking of keys.
 
 pub mod bytes;
 pub mod command;
@@ -12,3 +13,4 @@ pub mod one_command;
 pub mod plain;
 pub mod quote;
 pub mod reading;
+pub mod secret;

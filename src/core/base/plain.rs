@@ -1,4 +1,7 @@
-//! Sanitizes untrusted text for display on a terminal.
+//! Sanitizes untrusted text for display on a terminal. All output, log lines and mails pass through
+//! here, so this also masks the keys that somebody has pasted into a file.
+
+use crate::base::secret::without_keys;
 
 /// Whether a character is invisible but affects the terminal or the surrounding text: control
 /// characters, line and paragraph separators, bidirectional marks and zero-width spaces.
@@ -23,6 +26,7 @@ pub fn character(c: char) -> String {
 /// Returns untrusted text as one line that is safe for a terminal. Lines are joined by ` | `, tabs
 /// become spaces, and other control characters, including ESC, are escaped.
 pub fn plain(text: &str) -> String {
+    let text = &without_keys(text);
     let safe = |line: &str| -> String {
         let shown = |c| match c {
             '\t' => "    ".to_owned(),
@@ -41,6 +45,7 @@ pub fn plain(text: &str) -> String {
 /// Returns text of any number of lines with its hidden characters escaped. Line ends and tabs stay,
 /// and so do the escape sequences in `kept`.
 pub fn visible(text: &str, kept: &[&str]) -> String {
+    let text = without_keys(text);
     let mut shown = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
         let is_kept = matches!(c, '\n' | '\t') || kept.iter().any(|it| text[at..].starts_with(it));

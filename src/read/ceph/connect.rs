@@ -1,5 +1,6 @@
 //! Configures a librados client for a storage and connects it to the cluster.
 
+use crate::base::secret::has_key;
 use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, OrFailure, Origin};
 use crate::facts::ceph::cluster::REFUSED;
@@ -100,6 +101,11 @@ fn log_in(
 ) -> Result<Cluster, Failure> {
     let what = format!("connect to {}", describe_connection(connection));
     let mon_host = cluster.option("mon_host").unwrap_or_default();
+    let overriding = cluster.option("mon_host_override").unwrap_or_default();
+    // librados fails in the same way on such a list, but first prints it.
+    if has_key(if overriding.is_empty() { &mon_host } else { &overriding }) {
+        return Err(Failure::errno(what, EINVAL));
+    }
     let (sender, answers) = channel();
     let of_login = sender.clone();
     spawn_worker(move || drop(of_login.send(cluster.connect().map(|()| cluster))))?;

@@ -1,7 +1,7 @@
 //! Reads the messages of krbd and libceph from `/dev/kmsg`. See Linux
 //! `Documentation/ABI/testing/dev-kmsg`.
 
-use crate::sys::process::masked;
+use crate::base::secret::masked;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 use libc::{EAGAIN, EINTR, EPIPE};

@@ -5,7 +5,7 @@
 
 use crate::facts::pve::perl::PerlPattern;
 use crate::rbd::findings::guard::STILL_ADVISED;
-use crate::sys::process::masked;
+use crate::base::secret::masked;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;

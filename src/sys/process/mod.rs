@@ -6,12 +6,10 @@
 
 mod passthrough;
 mod read_only;
-mod secret;
 mod system;
 
 pub use passthrough::{end_as, exec_program, pass_through};
 pub use read_only::ask;
-pub use secret::masked;
 pub use system::{System, find};
 
 use crate::base::command::Command;

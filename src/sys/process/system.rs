@@ -1,7 +1,7 @@
 //! Spawns child processes, captures their output and enforces their deadlines.
 
 use crate::base::command::Command;
-use crate::sys::process::secret::masked;
+use crate::base::secret::masked;
 use crate::sys::process::{Outcome, Runner, STDERR_TAIL, STDOUT_LIMIT, Status, Stream};
 use crate::sys::retry::until;
 use crate::sys::shutdown;

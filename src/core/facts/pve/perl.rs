@@ -1,6 +1,7 @@
 //! The parts of Perl's string handling that Proxmox VE's parsers rely on. They work on bytes,
 //! because Proxmox VE never decodes its config files.
 
+use crate::base::secret::masked;
 use regex::bytes::{Captures, Regex, RegexBuilder};
 use std::sync::OnceLock;
 
@@ -52,17 +53,17 @@ pub fn lossy(bytes: &[u8]) -> String {
 }
 
 /// Returns the start of a text for use in a message, so that a huge line cannot produce a huge
-/// message.
+/// message. Keys are masked first, because a part of one could not be recognized.
 pub fn excerpt(bytes: &[u8]) -> String {
     const LIMIT: usize = 80;
-    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * LIMIT)]);
+    let text = masked(&String::from_utf8_lossy(bytes));
     let shown = |c: char| match c {
         '\t' => ' ',
         c if c.is_control() => '\u{fffd}',
         c => c,
     };
     let mut short: String = text.chars().map(shown).take(LIMIT).collect();
-    if bytes.len() > 4 * LIMIT || text.chars().count() > LIMIT {
+    if text.chars().nth(LIMIT).is_some() {
         short.push('…');
     }
     short
@@ -129,6 +130,13 @@ mod tests {
         assert_eq!(boolean(b"Off"), Some(false));
         assert_eq!(boolean(b"2"), None);
         assert!(is_true(b"00") && !is_true(b"0") && !is_true(b""));
+    }
+
+    #[test]
+    fn an_excerpt_ends_in_no_part_of_a_key() {
+        let before = "-".repeat(61);
+        let line = format!("{before}AQBaWlpaWlpaWhAApaWlpaWlpaWlpaWlpaWlpQ==");
+        assert_eq!(excerpt(line.as_bytes()), format!("{before}***"));
     }
 
     #[test]

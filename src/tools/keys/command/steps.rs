@@ -1,5 +1,6 @@
 //! Shows the steps of a key change, asks for confirmation, and runs and journals them.
 
+use crate::base::secret::without_keys;
 use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli::ChangeOptions;
 use crate::commands::confirm::confirm;
@@ -86,7 +87,8 @@ impl PlannedKeySteps<'_> {
             let section = format!("client.{user}");
             let set = settings(&read_config_text(conf).unwrap_or_default(), "keyring");
             let own = set.into_iter().rfind(|setting| setting.section == section);
-            before["keyring"] = json!(own.map(|setting| setting.value));
+            // `undo` does not need this path, which may be a key by mistake.
+            before["keyring"] = json!(own.map(|setting| without_keys(&setting.value)));
         }
         if let KeyStep::AddKey { user, kept: Some(_), from, .. } = step {
             let key = new_key(self.storage, self.administrator, user, from.as_deref())?;

@@ -1,4 +1,7 @@
-//! Masks cephx keys in the output of other programs, so that they are never shown or stored.
+//! Masks cephx keys, so that they are never shown or stored.
+//!
+//! [`masked`] is for text that is only quoted, and masks whatever may be a key. [`without_keys`] is
+//! for all of our own output, which has names and commands too, and masks only what is one.
 //!
 //! Ceph prints the key of a keyring that it cannot read: `error setting modifier for [client.x]
 //! type=key val=AQ…: Malformed input` (`KeyRing::decode_plaintext`, on stderr of every tool; seen
@@ -24,11 +27,60 @@ static SECRETS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     .collect()
 });
 
-/// Returns the text with all keys masked. They are recognized by their label or their format.
+/// Half the length of the shortest key. Its secret begins after 16 characters.
+const HALF_KEY: usize = 20;
+
+/// Returns quoted text with everything masked that may be a key, by its label or its beginning.
 pub fn masked(text: &str) -> String {
+    // A start that only quotes a name need not compile the patterns.
+    if text.len() < HALF_KEY && !text.contains(['=', ':']) {
+        return text.to_owned();
+    }
     SECRETS
         .iter()
         .fold(text.to_owned(), |text, secret| secret.replace_all(&text, "${1}***").into_owned())
+}
+
+/// Returns the text with its keys masked. A name that only begins like a key stays, and so does
+/// JSON's syntax.
+pub fn without_keys(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(begin) = rest.find(is_base64) {
+        let (before, from_word) = rest.split_at(begin);
+        let end = from_word.find(|c| !is_base64(c)).unwrap_or(from_word.len());
+        let (word, after) = from_word.split_at(end);
+        shown += before;
+        rest = after;
+        match find_key(word, after.starts_with('=')) {
+            Some(at) => {
+                shown += &word[..at];
+                shown += "***";
+                rest = after.trim_start_matches('=');
+            }
+            None => shown += word,
+        }
+    }
+    shown + rest
+}
+
+pub fn has_key(text: &str) -> bool {
+    without_keys(text) != text
+}
+
+fn is_base64(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '+' || c == '/'
+}
+
+/// Returns where a key begins in a word of base64: at its type, if the word also has a key's padding
+/// or the `AA` with which the length in a key's header ends. Case does not count, because some
+/// parsers keep their words in lower case.
+fn find_key(word: &str, is_padded: bool) -> Option<usize> {
+    word.as_bytes().windows(HALF_KEY).position(|half| {
+        let lower = |at: usize| half[at].to_ascii_lowercase();
+        let has_type = matches!([0, 1, 2].map(lower), [b'a', b'q' | b'g' | b'w', b'a'..=b'd']);
+        has_type && (is_padded || half[14..16].eq_ignore_ascii_case(b"AA"))
+    })
 }
 
 #[cfg(test)]
@@ -76,6 +128,27 @@ mod tests {
         }
         assert_eq!(masked(&format!("key = {}!{}", &AES[..20], &AES[20..])), "key = ***");
         assert_eq!(masked(&format!("cut: {}", &AES[..25])), "cut: ***");
+    }
+
+    #[test]
+    fn our_output_loses_its_keys_but_no_name() {
+        for key in [AES, AES256K] {
+            for form in [key, &key[..HALF_KEY], key.trim_end_matches('='), &key.to_lowercase()] {
+                let text = r#"{"a":"ö/KEY","b":"\nKEY KEY"}"#;
+                assert_eq!(without_keys(&text.replace("KEY", form)), text.replace("KEY", "***"));
+            }
+        }
+        let without_a_character = AES.replacen('W', "", 1);
+        assert_eq!(without_keys(&without_a_character), "***");
+        for text in [
+            "rbd rm AQBackupOfTheCustomersDatabase/AgAinstTheWallOfTheServerRoom",
+            "/mnt/magazine/images/100/vm-100-disk-0.raw",
+            r#"{"key": "scsi0", "options": "name=admin,key=client.admin"}"#,
+            "secret:vm-100-disk-0",
+            "",
+        ] {
+            assert_eq!(without_keys(text), text);
+        }
     }
 
     #[test]
