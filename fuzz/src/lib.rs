@@ -6,6 +6,7 @@
 
 use rbd_preflight::base::plain::is_hidden;
 use rbd_preflight::base::reading::{Failure, Reading};
+use rbd_preflight::base::secret::masked;
 use rbd_preflight::diagnose::diagnose;
 use rbd_preflight::facts::ceph::caps::{caps_command, may_blocklist};
 use rbd_preflight::facts::ceph::keyring;
@@ -34,7 +35,6 @@ use rbd_preflight::report::{json, text};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::trigger::Trigger;
-use rbd_preflight::sys::process::masked;
 use std::sync::LazyLock;
 
 /// Storages of many kinds, for guests to lie on.
@@ -185,7 +185,7 @@ pub fn keyring(data: &[u8]) {
         }
         let masked = masked(&text);
         assert_eq!(
-            rbd_preflight::sys::process::masked(&masked),
+            rbd_preflight::base::secret::masked(&masked),
             masked,
             "what is masked stays as it is"
         );

@@ -1,8 +1,8 @@
 //! `check`: reports what would block a start, and what `repair` would do. Read-only.
 
-use crate::base::secret::without_keys;
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
+use crate::base::secret::without_keys;
 use crate::change::session::GuestSession;
 use crate::commands::checker::Checker;
 use crate::commands::cli::{CheckFilter, CheckOptions};

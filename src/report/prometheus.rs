@@ -1,6 +1,7 @@
 //! Prometheus metrics in the text format (`docs/instrumenting/exposition_formats`). Names are
 //! stable.
 
+use crate::base::secret::without_keys;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::plan::assessment::GuestReport;
@@ -86,7 +87,7 @@ pub fn labels_of(vmid: u32, node: &str, kind: Kind) -> String {
 
 /// Escapes backslashes, quotes and newlines in a label value.
 pub fn escaped(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+    without_keys(text).replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 /// Formats a gauge with its help text. Each sample is a pair of labels and value.

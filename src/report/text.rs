@@ -1,10 +1,10 @@
 //! Formats guest reports and findings as text. `width` is the terminal width in columns. Without
 //! one, lines are not wrapped.
 
-use crate::base::secret::without_keys;
 use crate::base::bytes::shown_size;
 use crate::base::plain::plain;
 use crate::base::reading::{Reading, error_text};
+use crate::base::secret::without_keys;
 use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::own_hookscript::{may_change_verdict, own_hookscript};

@@ -54,6 +54,7 @@ mod options;
 mod other_nodes;
 mod owner_search;
 mod owners;
+mod pasted_keys;
 mod peering;
 mod placement;
 mod quorum;

@@ -2,6 +2,7 @@
 
 use crate::base::exit::Exit;
 use crate::base::reading::Reading;
+use crate::base::secret::masked;
 use crate::change::last_start::note_start;
 use crate::change::own_maps;
 use crate::change::session::{self, GuestSession};
@@ -29,7 +30,6 @@ use crate::read::pve::node::{find_guest, running};
 use crate::read::pve::task_log::Tasks;
 use crate::report::text;
 use crate::settings::policy::Policy;
-use crate::base::secret::masked;
 use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
 use anyhow::Result;

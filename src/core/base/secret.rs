@@ -72,9 +72,9 @@ fn is_base64(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '+' || c == '/'
 }
 
-/// Returns where a key begins in a word of base64: at its type, if the word also has a key's padding
-/// or the `AA` with which the length in a key's header ends. Case does not count, because some
-/// parsers keep their words in lower case.
+/// Returns where a key begins in a word of base64: at its type, if the word also has a key's
+/// padding or the `AA` with which the length in a key's header ends. Case does not count, because
+/// some parsers keep their words in lower case.
 fn find_key(word: &str, is_padded: bool) -> Option<usize> {
     word.as_bytes().windows(HALF_KEY).position(|half| {
         let lower = |at: usize| half[at].to_ascii_lowercase();

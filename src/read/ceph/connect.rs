@@ -1,8 +1,8 @@
 //! Configures a librados client for a storage and connects it to the cluster.
 
-use crate::base::secret::has_key;
 use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, OrFailure, Origin};
+use crate::base::secret::has_key;
 use crate::facts::ceph::cluster::REFUSED;
 use crate::facts::ceph::conf::{DEFAULT_CONF, first_odd_character};
 use crate::facts::ceph::mon_probe::{MonProbe, remaining_majority};

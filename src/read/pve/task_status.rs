@@ -3,9 +3,9 @@
 //! A log holds whatever QEMU, LXC and hookscripts have printed, so it may be of any size and
 //! contain anything.
 
+use crate::base::secret::masked;
 use crate::facts::pve::perl::PerlPattern;
 use crate::rbd::findings::guard::STILL_ADVISED;
-use crate::base::secret::masked;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;

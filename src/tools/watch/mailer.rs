@@ -1,6 +1,7 @@
 //! Sends the mails of `watch --mail`, and remembers across restarts what was mailed.
 
 use crate::base::reading::error_text;
+use crate::base::secret::without_keys;
 use crate::change::mail::send_mail;
 use crate::node::files::NodeFiles;
 use crate::node::mail::has_agent;
@@ -105,7 +106,7 @@ impl Mailer {
 
     /// Saves the state if it has changed.
     fn keep(&mut self, watch: &Watch) -> Result<()> {
-        let kept = serde_json::to_string(&watch.keep(&self.boot))?;
+        let kept = without_keys(&serde_json::to_string(&watch.keep(&self.boot))?);
         if kept != self.kept {
             let directory = self.root.path(STATE_DIRECTORY);
             PrivateDir::create(&directory)?;
