@@ -74,6 +74,8 @@ pub struct RepairRun<'a, W> {
     last_survey: Option<TimedSurvey>,
     /// The rebuilds of object maps that this run has tried.
     rebuilds: Vec<ActionReport>,
+    /// The changes that were made in all checks, and that no final report has yet.
+    made: Vec<ActionReport>,
 }
 
 struct TimedSurvey {
@@ -191,11 +193,12 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             connect_timeout: policy.settings.connect_timeout,
             last_survey: None,
             rebuilds: Vec::new(),
+            made: Vec::new(),
         }
     }
 
     /// Repairs what it can and, before a start, waits for transient problems to clear. Returns the
-    /// report of the last check.
+    /// report of the last check, to which it adds the changes that the earlier ones have made.
     pub fn repair(&mut self, patience: Patience) -> Result<GuestReport> {
         let world = self.world;
         self.prepare_node();
@@ -211,7 +214,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 AfterCheck::Wait(wait) => wait,
                 AfterCheck::Answer(why) => {
                     log_end(&report, &why, world.now() - begun);
-                    return Ok(report);
+                    return Ok(self.with_earlier_changes(report));
                 }
             };
             world.sleep(wait.check_at.saturating_sub(world.now()));
@@ -222,6 +225,15 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             report = self.check(Some(report))?;
             checks += 1;
         }
+    }
+
+    fn with_earlier_changes(&mut self, mut report: GuestReport) -> GuestReport {
+        let mut changes = std::mem::take(&mut self.made);
+        // The report has the latest ones already, in order with those that have failed.
+        let reported = report.actions.iter().filter(|change| change.done()).count();
+        changes.truncate(changes.len().saturating_sub(reported));
+        changes.append(&mut report.actions);
+        GuestReport { actions: changes, ..report }
     }
 
     /// Makes one check: surveys, diagnoses, plans and changes, until nothing is left to change.
@@ -492,7 +504,9 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             let puts_back = put_back(planned, first);
             let reports = self.change_when_due(&actions, source, urgency, puts_back, check);
             for report in &reports {
-                if !report.done() {
+                if report.done() {
+                    self.made.push(report.clone());
+                } else {
                     failed.push(report.action.clone());
                 }
             }

@@ -2,8 +2,8 @@
 
 use crate::common::fault::Spoiled;
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::{Lab, succeed};
-use crate::unfinished::start;
+use crate::common::{HANG, Lab, executable, succeed, wait_until};
+use crate::unfinished::{start, start_by};
 use std::process::Command;
 
 /// A VM whose starts all fail at its disk, which has data and a valid object map.
@@ -97,4 +97,29 @@ fn each_other_reason_to_leave_a_disk_alone_is_named() {
     vm.node.write("/etc/rbd-preflight/config.yaml", "ignore: [in-use-elsewhere]\n");
     let _writer = vm.node.lab.writer(&vm.spec);
     vm.assert_left_alone(&vm.start("600"), "client.");
+}
+
+/// Another client opens the image between the reset and the check after it.
+#[test]
+fn a_disk_that_was_reset_before_a_wait_is_not_said_to_be_left_alone() {
+    let vm = Vm::on(Lab::shared(), "2M");
+    vm.node.lab.rbd(&["feature", "disable", &vm.spec, "fast-diff,object-map"]);
+    vm.node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 5\n");
+    let (reset, opened) = (vm.node.path("/reset"), vm.node.path("/opened"));
+    let rbd = format!(
+        "#!/bin/sh\n/usr/bin/rbd \"$@\" || exit\ncase $* in *'feature enable'*)\n\
+            touch {}; until [ -e {} ]; do sleep 0.1; done\nesac\n",
+        reset.display(),
+        opened.display()
+    );
+    executable(&vm.node.path("/bin/rbd"), &rbd);
+    let ran = std::thread::scope(|scope| {
+        let start = scope.spawn(|| start_by(&vm.node, vm.vmid, "600", 9, |_| ()));
+        wait_until("the reset", HANG, || reset.exists());
+        let _writer = vm.node.lab.writer(&vm.spec);
+        std::fs::write(&opened, "").unwrap();
+        start.join().unwrap()
+    });
+    assert!(ran.code == 4 && ran.stdout.contains("checking again"), "{ran:#?}");
+    assert!(!ran.stdout.contains("is not reset"), "{ran:#?}");
 }

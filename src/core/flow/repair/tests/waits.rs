@@ -151,6 +151,23 @@ fn a_wait_begins_anew_for_another_cause_and_after_a_change_that_may_have_left_a_
 }
 
 #[test]
+fn the_report_has_each_change_from_before_a_wait_once() {
+    for is_last_check_read in [true, false] {
+        let surveys = Cell::new(0);
+        let world = Scripted::new(move |now| match surveys.replace(surveys.get() + 1) {
+            0 | 1 => Ok(with_journaling()),
+            _ if now == Duration::ZERO || is_last_check_read => Ok(watched()),
+            _ => Err(anyhow::anyhow!("the config is gone")),
+        });
+        let mut policy = before_start();
+        policy.settings.deadline = seconds(30);
+        let report = world.repair(&policy);
+        assert!(!world.waits.borrow().is_empty());
+        assert_eq!((world.count(Call::Change), report.actions.len()), (1, 1));
+    }
+}
+
+#[test]
 fn a_failed_check_does_not_end_the_wait_for_a_repair_that_was_never_tried() {
     let (world, policy) = (Scripted::always(sample_survey()), before_start());
     let mut run = world.new_run(&policy);
