@@ -208,50 +208,7 @@ pub fn rescue(
         ExitCodeError::error(exit, result.of("rescue the guest"))
     })?;
     let work = RescueRun { session, id: new_run_id(), images, _guest: guest, tell };
-    let mut scene = RescueScene::take(session)?;
-    let mut tried_steps: Vec<RescueStep> = Vec::new();
-    loop {
-        let left = match scene.steps(session) {
-            Ok(left) if left.iter().all(may) => left,
-            Ok(_) => {
-                let why = "its disks need new clients".to_owned();
-                return Ok(RescueOutcome::Refused(RescueRefusal {
-                    disk: None,
-                    why,
-                    instead: Instead::Again,
-                }));
-            }
-            Err(refusal) => return Ok(RescueOutcome::Refused(refusal)),
-        };
-        let Some(step) = left.first() else { return Ok(RescueOutcome::Done) };
-        if tried_steps.iter().filter(|other| *other == step).count() >= TRIES {
-            bail!("{}: tried {TRIES} times without effect", step.describe());
-        }
-        tried_steps.push(step.clone());
-        let check = OutageCheck::begin(root);
-        match (step, work.make(step, &scene)) {
-            (RescueStep::Invalidate(map), Ok(())) => scene.invalidated.push(map.key.clone()),
-            // Both this tool and QEMU need ceph.conf and the keyring to open an image.
-            (_, Err(error)) if check.end().is_err() => {
-                tell(&format!("{error}; trying again, because /etc/pve was away"));
-                scene = RescueScene::take(session)?;
-                continue;
-            }
-            (RescueStep::Invalidate(map), Err(error)) => {
-                return Ok(RescueOutcome::Refused(RescueRefusal {
-                    disk: Some(map.key.clone()),
-                    why: format!(
-                        "the guest stays paused, because the disk's object map may lack some of \
-                            its writes ({error})"
-                    ),
-                    instead: Instead::Again,
-                }));
-            }
-            // The next reading would also show that the step is still to be made.
-            (_, made) => made?,
-        }
-        scene = scene.after(session, step, left.get(1))?;
-    }
+    work.make_all(RescueScene::take(session)?, may)
 }
 
 /// A rescue at work.
@@ -319,6 +276,58 @@ impl ChangeGuard<ResumeGuest> for Turn<'_> {
 }
 
 impl RescueRun<'_> {
+    /// Makes the steps that are left in `scene`, and reads the state again after each.
+    fn make_all(
+        &self,
+        mut scene: RescueScene,
+        may: &dyn Fn(&RescueStep) -> bool,
+    ) -> Result<RescueOutcome> {
+        let Self { session, tell, .. } = *self;
+        let mut tried_steps: Vec<RescueStep> = Vec::new();
+        loop {
+            let left = match scene.steps(session) {
+                Ok(left) if left.iter().all(may) => left,
+                Ok(_) => {
+                    let why = "its disks need new clients".to_owned();
+                    return Ok(RescueOutcome::Refused(RescueRefusal {
+                        disk: None,
+                        why,
+                        instead: Instead::Again,
+                    }));
+                }
+                Err(refusal) => return Ok(RescueOutcome::Refused(refusal)),
+            };
+            let Some(step) = left.first() else { return Ok(RescueOutcome::Done) };
+            if tried_steps.iter().filter(|other| *other == step).count() >= TRIES {
+                bail!("{}: tried {TRIES} times without effect", step.describe());
+            }
+            tried_steps.push(step.clone());
+            let check = OutageCheck::begin(&session.root);
+            match (step, self.make(step, &scene)) {
+                (RescueStep::Invalidate(map), Ok(())) => scene.invalidated.push(map.key.clone()),
+                // Both this tool and QEMU need ceph.conf and the keyring to open an image.
+                (_, Err(error)) if check.end().is_err() => {
+                    tell(&format!("{error}; trying again, because /etc/pve was away"));
+                    scene = RescueScene::take(session)?;
+                    continue;
+                }
+                (RescueStep::Invalidate(map), Err(error)) => {
+                    return Ok(RescueOutcome::Refused(RescueRefusal {
+                        disk: Some(map.key.clone()),
+                        why: format!(
+                            "the guest stays paused, because the disk's object map may lack some \
+                                of its writes ({error})"
+                        ),
+                        instead: Instead::Again,
+                    }));
+                }
+                // The next reading would also show that the step is still to be made.
+                (_, made) => made?,
+            }
+            scene = scene.after(session, step, left.get(1))?;
+        }
+    }
+
     /// Makes one step; it is in the journal before and after.
     fn make(&self, step: &RescueStep, look: &RescueScene) -> Result<()> {
         let turn = Turn { images: &self.images, step, look };

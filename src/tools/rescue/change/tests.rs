@@ -230,6 +230,23 @@ fn no_step_rests_on_a_reading_of_ceph_from_before_a_wait_for_etc_pve() {
     assert!(scene.survey.disks[0].facts().is_none());
 }
 
+/// Another client may have taken a disk while /etc/pve was away.
+#[test]
+fn a_step_that_has_failed_in_an_outage_is_not_repeated_on_the_old_reading() {
+    let vm = Vm::new();
+    let mut scene = vm.scene().unwrap();
+    scene.survey.disks.clear();
+    scene.machine = QemuBlockGraph { status: "io-error".into(), ..QemuBlockGraph::default() };
+    assert_eq!(scene.steps(&vm.session), Ok(vec![RescueStep::Resume]));
+    vm.qemu.refuse("cont", "it was made to fail");
+    make_unreadable(&vm.root, VERSION_FILE);
+    let end_outage =
+        |_: &str| drop(std::fs::rename(vm.root.path(VERSION_FILE), vm.root.path("/a")));
+    let outcome = RescueRun { tell: &end_outage, ..vm.run() }.make_all(scene, &|_| true);
+    assert!(outcome.is_ok());
+    assert_eq!(vm.qemu.received("cont").len(), 1);
+}
+
 /// The guest would go on, and its discards would free no space until its next start.
 #[test]
 fn a_disk_does_not_lose_its_options_to_an_outage_of_etc_pve() {
