@@ -2,11 +2,10 @@
 //! report must name the step that failed, `rbd` must also fail with Proxmox VE's arguments, and
 //! standard output must contain only our own output.
 
-use super::advice::run_all;
-use super::advice::steps_of;
+use super::advice::{paste, run_all, steps_of};
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
-use crate::common::{HANG, Lab, executable, succeed, tool};
+use crate::common::{HANG, Lab, executable, not_tested, succeed, tool};
 use serde_json::Value;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
@@ -164,6 +163,46 @@ fn monitors_that_nobody_names_were_not_asked() {
         assert_eq!(rbd_of_pve(&node, Some(KEYRING)).status.code(), Some(2));
         stops_at_once(&node, vmid, "monitors-not-named");
     }
+}
+
+#[test]
+fn an_empty_list_of_monitors_is_named_in_the_first_line() {
+    for list in ["[]", "[ ]", ","] {
+        let (node, vmid) = node();
+        monitors(&node, Some(list));
+        assert!(!rbd_of_pve(&node, Some(KEYRING)).status.success());
+        let report = node.run(["check", &vmid.to_string()]).stdout;
+        assert!(report.lines().next().unwrap().contains("ceph.conf names no monitor"), "{report}");
+        assert!(stopper(&node.check(vmid), "monitors-not-named").contains("ceph.conf, line 4"));
+        stops_at_once(&node, vmid, "monitors-not-named");
+    }
+}
+
+/// `ceph auth import` does not check caps, as `ceph auth caps` does.
+#[test]
+fn caps_that_the_monitors_cannot_parse_are_named_as_a_possible_cause() {
+    let (node, vmid) = node_on(Lab::shared(), "quoted");
+    let user = format!("quoted{vmid}");
+    node.storage("quoted", &format!("username {user}"));
+    let key = node.lab.ceph(&["auth", "get-key", "client.vms"]);
+    let keyring = format!("[client.{user}]\n\tkey = {}\n", key.trim());
+    node.write("/etc/pve/priv/ceph/quoted.keyring", &keyring);
+    let caps = "\tcaps mon = \"'profile rbd'\"\n\tcaps osd = \"profile rbd\"\n";
+    node.write("/import", &(keyring + caps));
+    let mut import = node.lab.command("ceph");
+    import.args(["auth", "import", "-i"]).arg(node.path("/import"));
+    if !import.output().unwrap().status.success() {
+        return not_tested("this release of Ceph imports no malformed caps");
+    }
+    in_haste(&node);
+    let report = node.check(vmid);
+    let found = finding(&report, "cluster-not-asked");
+    assert_eq!(report["verdict"], "unknown");
+    assert!(found["summary"].as_str().unwrap().contains("caps"), "{found:#}");
+    let command = format!("ceph auth get client.{user}");
+    assert!(found["remedy"]["text"].as_str().unwrap().contains(&command), "{found:#}");
+    assert!(paste(&node, &command).stdout.contains("'profile rbd'"));
+    node.lab.ceph(&["auth", "rm", &format!("client.{user}")]);
 }
 
 /// librados writes `server name not found` to standard output.

@@ -210,6 +210,27 @@ cases:
             named: { by: "/etc/pve/ceph.conf, line 4", text: 10.0.0.21 }
             knocks: [ { address: "10.0.0.21:3300", asked: v2, answer: { failed: { what: connect, errno: 101, message: Network is unreachable } } } ]
         ceph-krbd: *without-a-route
+  - name: cluster-not-asked-in-time-although-the-monitors-answer
+    finds: cluster-not-asked
+    survey:
+      clusters: { "0": { known: null, unknown: { origin: late, what: connect to Ceph as client.admin, message: no answer reached this node in time } } }
+      storages:
+        ceph-vm: &without-a-login
+          way:
+            conf: { known: { path: /etc/pve/ceph.conf } }
+            named: { by: "/etc/pve/ceph.conf, line 4", text: 10.0.0.1 }
+            knocks: [{ address: "10.0.0.1:3300", asked: v2, answer: { ceph: v2 } }]
+        ceph-krbd: *without-a-login
+  - name: monitors-not-named-in-an-empty-list
+    finds: monitors-not-named
+    survey:
+      clusters: { "0": { known: null, unknown: { what: connect to Ceph as client.admin, errno: 22, message: Invalid argument } } }
+      storages:
+        ceph-vm: &with-an-empty-list
+          way:
+            conf: { known: { path: /etc/pve/ceph.conf } }
+            named: { by: "/etc/pve/ceph.conf, line 4", text: "[]" }
+        ceph-krbd: *with-an-empty-list
   - name: cluster-not-asked-in-time-without-a-name-server
     finds: cluster-not-asked
     survey:

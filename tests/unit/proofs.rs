@@ -396,6 +396,13 @@ pub const PROOFS: &[(&str, Proof)] = &[
         Test("ceph/advice", "a_storage_gets_a_user_with_a_key_of_another_type"),
     ),
     ("KeyringNotInConf", Test("ceph/advice", "qemu_is_told_of_the_keyring")),
+    (
+        "LoginNotFinishedInTime",
+        Test(
+            "ceph/connecting",
+            "caps_that_the_monitors_cannot_parse_are_named_as_a_possible_cause",
+        ),
+    ),
     ("QemuKeyNotInKeyring", Test("ceph/hidden_causes", "a_username_that_is_not_in_the_keyring")),
     ("LockOwnerPerhapsAlive", Test("ceph/findings", "live_writer_then_dead_writer")),
     (

@@ -3,6 +3,7 @@
 //! The first step that failed is the cause, since the later ones were never tried.
 
 use crate::base::command::Command;
+use crate::base::quote::quoted;
 use crate::base::reading::{Errno, Failure, Origin, Reading, is_not_permitted};
 use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
@@ -97,6 +98,11 @@ impl Attempt<'_> {
             return finding.told_as(Variant::NamesNotResolvedInTime { names: names.join(", ") });
         }
         let probes = self.probes();
+        // A monitor that cannot parse a user's caps accepts its key, and then drops its requests.
+        if probes.iter().any(MonProbe::is_right) && self.connection.keyring.is_some() {
+            let user = quoted(format!("client.{}", self.connection.user));
+            return finding.told_as(Variant::LoginNotFinishedInTime { user });
+        }
         let reaches_none = probes.iter().all(|it| matches!(it.answer, ProbeAnswer::Failed(_)));
         match what_to_check(probes.iter(), self.daemons()) {
             Some(advice) if reaches_none => {
@@ -150,10 +156,20 @@ impl Attempt<'_> {
     }
 
     /// No monitor is configured. Ceph then asks the DNS, and fails with 2 (ENOENT) if that names
-    /// none either.
+    /// none either. It does not ask if `mon_host` has only brackets or commas.
     fn monitors(&self) -> Option<Finding> {
         let reachability = self.reachability?;
-        if !self.failure.is_one_of(&[libc::ENOENT]) || reachability.named.is_some() {
+        if let Some(MonitorNames { by, text }) = &reachability.named {
+            let has_failed = self.failure.is_one_of(&[libc::EINVAL, libc::ENOENT]);
+            if !has_failed || !reachability.hosts.is_empty() {
+                return None;
+            }
+            let detail =
+                format!("{by}: `mon_host = {text}`; no monitor was contacted: {}", self.failure);
+            let finding = self.found(Code::MonitorsNotNamed, detail);
+            return Some(finding.told_as(Variant::MonitorListEmpty));
+        }
+        if !self.failure.is_one_of(&[libc::ENOENT]) {
             return None;
         }
         let conf = match &reachability.conf {

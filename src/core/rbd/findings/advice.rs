@@ -499,6 +499,8 @@ advice! {
         "Upgrade libpve-storage-perl to 9.1.9 or later on every node, which needs Proxmox VE 9. \
             Older versions reject every key of type aes256k, so rewriting the keyring does not \
             help";
+    KeyringNotInConf { keyring, section, file } Anytime
+        "set `keyring = {keyring}` in the section [{section}] of {file}";
     RepairQemuKey { command } Anytime
         "{command}";
     // Hints that a command prints when it finishes or cannot continue. They may be read much later,

@@ -660,6 +660,17 @@ variants! {
             summary "the Ceph cluster does not answer this node, so the guest's disks could not be \
                 checked"
             remedy "{advice}";
+        LoginNotFinishedInTime { user } Anytime
+            summary "the monitors answer, but the login did not finish in time; this node or the \
+                cluster may be slow, or the caps of the storage's user may be malformed"
+            remedy "If `rbd` hangs too, look at the mon caps in `ceph auth get {user}`. A monitor \
+                leaves a user waiting if it cannot parse them, for example because of a second \
+                pair of quotes, and logs \"unparseable caps\". Otherwise see whether this node is \
+                overloaded, and raise `connect_timeout` if it is often that slow";
+    }
+    MonitorsNotNamed {
+        MonitorListEmpty Anytime
+            summary "ceph.conf names no monitor, so QEMU and rbd cannot connect";
     }
     KeyringWithoutUser {
         UsernameWithPrefix { short } Anytime
@@ -1030,8 +1041,6 @@ variants! {
                 and its key alone until then";
     }
     QemuKeyMissing {
-        KeyringNotInConf { keyring, section, file } Anytime
-            remedy "set `keyring = {keyring}` in the section [{section}] of {file}";
         QemuKeyNotInKeyring Anytime
             summary "the storage's keyring has no key for the storage's user, so QEMU finds none"
             remedy "correct the storage's `username`, or write that user's key to the keyring";
