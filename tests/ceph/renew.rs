@@ -606,6 +606,31 @@ fn a_key_that_qemu_finds_no_more_is_found_again() {
     assert!(starts(&node, vmid));
 }
 
+/// `keys repair` writes the admin key only into /etc/pve, which all nodes share.
+#[test]
+fn an_admin_key_that_qemu_seeks_outside_etc_pve_is_cured_without_keys_repair() {
+    let (node, vmid) = (node(Lab::shared()), new_vmid());
+    guest(&node, vmid, "ceph-vm");
+    let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+    node.append(&config, "machine: pc-i440fx-10.0\n");
+    let copy = "/etc/ceph/ceph.client.admin.keyring";
+    let keyring = |file: &str| format!("\tkeyring = {}\n", node.path(file).display());
+    node.append("/etc/pve/ceph.conf", &format!("[client]\n{}", keyring(copy)));
+    let other_key = std::fs::read_to_string(node.lab.keyring("vms")).unwrap();
+    let own = "/etc/pve/priv/ceph/ceph-vm.keyring";
+    let cure = format!("set `keyring = {own}` in the section [client.admin] of /etc/pve/ceph.conf");
+    for code in ["qemu-key-missing", "qemu-key-outdated"] {
+        for ran in [node.run(["check", &vmid.to_string()]), node.run(["doctor"])] {
+            assert!(ran.stdout.contains(&cure) && !ran.stdout.contains("keys repair"), "{ran:?}");
+        }
+        assert_eq!(finding(&node.check(vmid), code)["severity"], "blocker");
+        assert_eq!(run(&node, &["keys", "repair", "ceph-vm", "--yes"]).code, 4);
+        node.write(copy, &other_key.replace("client.vms", "client.admin"));
+    }
+    node.append("/etc/pve/ceph.conf", &format!("[client.admin]\n{}", keyring(own)));
+    node.assert_healthy(vmid);
+}
+
 /// Such a cluster creates keys of the older type by default, and of the newer type on request.
 #[test]
 fn a_renewal_closes_the_hole_on_a_cluster_that_prefers_the_older_type() {

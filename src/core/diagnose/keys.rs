@@ -7,10 +7,13 @@ use crate::facts::ceph::keyring::{ADMIN, KeyType};
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::krbd::key_types;
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{RbdDriver, Role};
-use crate::facts::pve::keyring::{KeyringFacts, repair_command, rewrite_command};
+use crate::facts::pve::keyring::{KeyringFacts, keyring_file, repair_command, rewrite_command};
+use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::findings::{Advice, Code, Severity, Variant};
+use std::path::Path;
 
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -107,7 +110,8 @@ fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) ->
 /// Reports that QEMU cannot find the user's key, because it does not use the keyring that is passed
 /// to `rbd`.
 fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
-    let NoKeyForQemu { paths, found, by_blockdev } = storage.qemu_keyring.as_ref()?;
+    let lacking = storage.qemu_keyring.as_ref()?;
+    let NoKeyForQemu { paths, found, by_blockdev } = lacking;
     let section = &storage.section;
     let connection = &storage.connection;
     let severity = match by_blockdev {
@@ -124,31 +128,67 @@ fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
         let detail = format!("storage {}: QEMU looks {where_}", section.id);
         return Some(Finding::of(Variant::QemuKeyNotInKeyring, detail).severity(severity));
     }
-    let own = format!("/etc/pve/priv/ceph/{}.keyring", section.id);
+    let own = keyring_file(section);
     let detail =
         format!("storage {}: QEMU looks {where_}; {own} is only passed to rbd", section.id);
     let finding = Finding::new(Code::QemuKeyMissing, detail).severity(severity);
-    let file = match section.monhost {
-        Some(_) => format!("/etc/pve/priv/ceph/{}.conf", section.id),
-        None => "/etc/pve/ceph.conf".to_owned(),
+    let finding = finding.advised(&set_keyring(section, connection));
+    Some(with_cure(finding, storage, lacking.file()))
+}
+
+/// Adds the cure for a QEMU that looks for its key in `file`, with a command if there is one.
+fn with_cure(finding: Finding, storage: &StorageFacts, file: &str) -> Finding {
+    let StorageFacts { section, connection, .. } = storage;
+    let Some(advice) = cure_without_keys_repair(section, connection, file) else {
+        return finding.commands([repair_command(&section.id)]);
     };
-    let set_in = |section: String| Variant::KeyringNotInConf {
-        keyring: own.clone(),
-        section,
-        file: file.clone(),
-    };
-    if section.monhost.is_none() || connection.conf.is_some() {
-        // Only the user's own section overrides a `keyring` in every other one.
-        let finding = finding.told_as(set_in(format!("client.{}", connection.user)));
-        return Some(finding.commands([repair_command(&section.id)]));
+    let finding = finding.advised(&advice);
+    if connection.conf.is_some() {
+        return finding;
     }
-    // `keys repair` edits the storage's ceph.conf, but does not create it.
-    let finding = finding.told_as(set_in("global".to_owned()));
-    let own = quoted(&own);
-    let file = quoted(&file);
+    let own = quoted(keyring_file(section));
+    let conf = quoted(conf_file(section));
     // The file may exist by the time this is pasted, and must not be overwritten.
-    let write = format!("printf '[global]\\n\\tkeyring = %s\\n' {own} >{file}");
-    Some(finding.commands([format!("(set -o noclobber; {write})")]))
+    let write = format!("printf '[global]\\n\\tkeyring = %s\\n' {own} >{conf}");
+    finding.commands([format!("(set -o noclobber; {write})")])
+}
+
+/// Returns the cure for a QEMU that looks for its key in `file`, if `keys repair` would refuse.
+/// That command creates no ceph.conf, and writes the own cluster's admin key only into /etc/pve.
+pub fn cure_without_keys_repair(
+    section: &RbdStorage,
+    connection: &Connection,
+    file: &str,
+) -> Option<Advice> {
+    let is_own_admin = section.monhost.is_none() && connection.user == ADMIN;
+    if connection.conf.is_none() || is_own_admin && !is_on_every_node(file, connection) {
+        return Some(set_keyring(section, connection));
+    }
+    None
+}
+
+/// Whether a file is in /etc/pve, where the ceph.conf of this connection to the own cluster is.
+pub fn is_on_every_node(file: &str, own_cluster: &Connection) -> bool {
+    let etc_pve = own_cluster.conf.as_ref().and_then(|conf| Path::new(conf).parent());
+    etc_pve.is_some_and(|etc_pve| Path::new(file).starts_with(etc_pve))
+}
+
+/// Returns the advice to name the storage's own keyring in the ceph.conf that QEMU reads.
+fn set_keyring(storage: &RbdStorage, connection: &Connection) -> Advice {
+    let section = match connection.conf {
+        // Only the user's own section overrides a `keyring` in every other one.
+        Some(_) => format!("client.{}", connection.user),
+        None => "global".to_owned(),
+    };
+    Advice::KeyringNotInConf { keyring: keyring_file(storage), section, file: conf_file(storage) }
+}
+
+/// Returns the ceph.conf that Proxmox VE gives to QEMU, or would if it existed.
+fn conf_file(storage: &RbdStorage) -> String {
+    match storage.monhost {
+        Some(_) => format!("/etc/pve/priv/ceph/{}.conf", storage.id),
+        None => "/etc/pve/ceph.conf".to_owned(),
+    }
 }
 
 /// QEMU reads another copy of the key than the storage's own keyring.
@@ -158,11 +198,11 @@ fn second_key(storage: &StorageFacts) -> Option<Finding> {
     let user = &storage.connection.user;
     let code = code_of(second, user)?;
     let SecondKey { path, same, by_blockdev, .. } = second;
-    let own = format!("/etc/pve/priv/ceph/{id}.keyring");
+    let own = keyring_file(&storage.section);
     let key = if *same { "the same key" } else { "another key" };
     let detail =
         format!("storage {id}: QEMU reads the key of client.{user} from {path}; {own} has {key}");
-    let finding = Finding::new(code, detail).commands([repair_command(id)]);
+    let finding = with_cure(Finding::new(code, detail), storage, path);
     // Without a pinned machine version, it is not always known whether QEMU uses `-blockdev`.
     let may_be = code == Code::QemuKeyOutdated && by_blockdev.is_none();
     Some(if may_be { finding.severity(Severity::Unknown) } else { finding })

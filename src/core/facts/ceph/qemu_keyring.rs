@@ -16,6 +16,13 @@ pub struct NoKeyForQemu {
     pub by_blockdev: Option<bool>,
 }
 
+impl NoKeyForQemu {
+    /// Returns the file that would have to hold the key.
+    pub fn file(&self) -> &str {
+        self.found.as_ref().or(self.paths.first()).map_or("", String::as_str)
+    }
+}
+
 /// A second copy of the user's key that QEMU reads. Rotating the key in the storage's keyring does
 /// not update it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -81,7 +81,7 @@ pub fn rewrite_command(
         return Vec::new();
     }
     let entity = format!("client.{user}");
-    let path = path(storage);
+    let path = keyring_file(storage);
     let copy =
         keep.then(|| Command::new("cp").args(["--backup=numbered", &path, KEYRING_BACKUP_DIR]));
     let write = |file: &str| {
@@ -108,12 +108,31 @@ pub fn repair_command(storage: &str) -> String {
 /// Returns the command that moves a storage's keyring to the backup directory, so that Proxmox VE
 /// connects without a key.
 pub fn move_away(storage: &RbdStorage) -> String {
-    Command::new("mv").args(["--backup=numbered", &path(storage), KEYRING_BACKUP_DIR]).display()
+    Command::new("mv")
+        .args(["--backup=numbered", &keyring_file(storage), KEYRING_BACKUP_DIR])
+        .display()
 }
 
-fn path(storage: &RbdStorage) -> String {
+/// Returns the path of a storage's own keyring.
+pub fn keyring_file(storage: &RbdStorage) -> String {
     format!("/etc/pve/priv/ceph/{}.keyring", storage.id)
 }
 
 /// The backup directory for replaced keyrings. Only root can read it.
 const KEYRING_BACKUP_DIR: &str = "/root/";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::pve::storage::DroppedLine;
+    use crate::samples::sample_survey;
+
+    #[test]
+    fn no_keyring_is_rewritten_from_the_own_cluster_while_monhost_is_ignored() {
+        let mut storage = sample_survey().storages.into_values().next().unwrap().section;
+        assert_eq!(rewrite_command("doctor", &storage, "vms", true).len(), 1);
+        let line = DroppedLine { line: 2, text: "127.0.0.9".to_owned() };
+        storage.ignored_lines.insert("monhost".to_owned(), line);
+        assert_eq!(rewrite_command("doctor", &storage, "vms", true), []);
+    }
+}

@@ -7,6 +7,7 @@ use crate::base::reading::Reading;
 use crate::change::quorum::refuse;
 use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli;
+use crate::diagnose::keys::is_on_every_node;
 use crate::facts::ceph::keyring::ADMIN;
 use crate::rbd::findings::Advice;
 use crate::read::ceph::qemu_keyring::{by_name, file, is_accepted, lacking, second_key};
@@ -19,7 +20,6 @@ use crate::tools::keys::command::{not_during_migration, read_storage};
 use crate::tools::keys::pve_key_migration::is_under_way;
 use crate::tools::keys::report::steps_json;
 use anyhow::Result;
-use std::path::Path;
 
 pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     let storage = read_storage(root, &options.storage)?;
@@ -87,13 +87,12 @@ fn of_user(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
 
 /// Plans correcting or creating the own cluster's admin keyring, because Ceph's tools read it too.
 fn of_admin(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
-    let missing =
-        || lacking(&storage.own).and_then(|none| none.found.or(none.paths.into_iter().next()));
+    let missing = || lacking(&storage.own).map(|none| none.file().to_owned());
     let Some(file) = second_key(&storage.own).map(|second| second.path).or_else(missing) else {
         return Ok(Vec::new());
     };
     not_during_migration(storage.root)?;
-    if !Path::new(&file).starts_with(storage.root.path("/etc/pve")) {
+    if !is_on_every_node(&file, &storage.own) {
         let why = "belongs to this node only: put client.admin's key into it by hand";
         return refuse(format!("{file} {why}"));
     }
