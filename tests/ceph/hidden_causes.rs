@@ -1,8 +1,8 @@
 //! One mistake in a storage's configuration can cause several findings. Every answer of one line
 //! has to name the mistake, and not one of its consequences.
 
-use crate::advice::paste;
-use crate::common::node::{DEFAULT, Node, new_vmid};
+use crate::advice::{paste, run_all};
+use crate::common::node::{DEFAULT, Node, finding, new_vmid};
 
 const STORAGES: &str = "/etc/pve/storage.cfg";
 const IGNORED: &str = "Proxmox VE ignores or misreads a line of storage.cfg";
@@ -87,17 +87,25 @@ fn an_empty_line_that_cuts_off_the_rest_of_a_storage() {
     assert!(check.lines().next().unwrap().contains(MISMATCH), "{check}");
 }
 
-/// The lab stands for both clusters. The storage's key is good in neither, which this node cannot
-/// know.
-#[test]
-fn a_key_that_the_wrong_cluster_rejects_is_not_replaced() {
+/// Returns a node with a VM on the storage `far`, which storage.cfg does not have yet. The lab
+/// stands for both clusters. The storage's key is good in neither, which this node cannot know.
+fn node_with_foreign_key(machine: &str) -> (Node, u32) {
     let (node, vmid) = (Node::new(), new_vmid());
-    node.vm(vmid, &format!("machine: pc-i440fx-9.2\nscsi0: far:vm-{vmid}-disk-0\n"));
+    node.vm(vmid, &format!("machine: pc-i440fx-{machine}\nscsi0: far:vm-{vmid}-disk-0\n"));
     let key = std::fs::read_to_string(node.lab.keyring("reader")).unwrap();
     node.write("/etc/pve/priv/ceph/far.keyring", &key.replace("client.reader", "client.vms"));
+    edit(&node, "/etc/pve/ceph.conf", &node.lab.keyring("$id"), "/nowhere");
+    (node, vmid)
+}
+
+#[test]
+fn a_key_that_the_wrong_cluster_rejects_is_not_replaced() {
+    let (node, vmid) = node_with_foreign_key("9.2");
     for (line, cause) in [
         ("monhost [v2:127.0.0.9:3300/0,v1:127.0.0.9:6789/0]", "[monhost-dropped]"),
         ("monhost=127.0.0.9", "[storage-line-dropped]"),
+        ("mon_host 127.0.0.9", "[storage-line-dropped]"),
+        ("monhosts 127.0.0.9", "[storage-line-dropped]"),
     ] {
         node.write(STORAGES, &format!("rbd: far\n\tusername vms\n\t{line}\n"));
         for command in ["hook VMID pre-start", "hook VMID post-stop", "check VMID", "start VMID -y"]
@@ -110,6 +118,70 @@ fn a_key_that_the_wrong_cluster_rejects_is_not_replaced() {
         }
         assert!(!node.check(vmid).to_string().contains("get-key"));
     }
+}
+
+#[test]
+fn doctor_and_rehearse_name_an_ignored_monhost_and_advise_nothing_about_the_key() {
+    let (node, vmid) = node_with_foreign_key("10.0");
+    for line in ["monhost [v2:127.0.0.9:3300/0,v1:127.0.0.9:6789/0]", "mon_host 127.0.0.9"] {
+        node.write(STORAGES, &format!("rbd: far\n\tusername vms\n\t{line}\n"));
+        let doctor = node.run(["doctor"]).stdout;
+        for check in ["storage:far", "qemu-key:far"] {
+            let cause = format!("{check}: Proxmox VE ignores the storage's `monhost` in line 3 ");
+            assert!(doctor.contains(&cause), "{doctor}");
+        }
+        assert!(!doctor.contains("get-key") && !doctor.contains("keys repair"), "{doctor}");
+
+        let rehearse = node.run(["rehearse"]).stdout;
+        let first = rehearse.lines().find(|line| line.starts_with(&format!("VM {vmid} on ")));
+        assert!(first.is_some_and(|line| line.contains("`monhost`")), "{rehearse}");
+        assert!(rehearse.contains("[cluster-auth-failed]"), "{rehearse}");
+    }
+}
+
+#[test]
+fn a_misspelt_pool_namespace_or_username_is_named_and_no_key_is_replaced() {
+    let (node, vmid) = node_with_new_machine("shop");
+    let storages = std::fs::read_to_string(node.path(STORAGES)).unwrap();
+    edit(&node, STORAGES, "username vms", "user_name vms");
+    assert_named(&node, vmid, IGNORED);
+    for report in [node.run(["check", &vmid.to_string()]), node.run(["doctor"])] {
+        let text = report.stdout;
+        assert!(text.contains("did you mean `username`?") && !text.contains("get-key"), "{text}");
+    }
+
+    node.lab.rbd(&["rm", "--no-progress", &format!("vm-{vmid}-disk-0")]);
+    for line in ["pools team", "name_space team"] {
+        node.write(STORAGES, &format!("{storages}\t{line}\n"));
+        assert_named(&node, vmid, IGNORED);
+    }
+}
+
+#[test]
+fn a_second_pool_line_is_not_blamed_where_an_image_is_found() {
+    let (node, vmid) = node_with_new_machine("shop");
+    node.lift_time_limits();
+    edit(&node, STORAGES, "username vms", "username vms\n\tpool rbd\n\tpool other");
+    let image = format!("vm-{vmid}-disk-0");
+    let first_line = || {
+        let report = node.run(["check", &vmid.to_string()]).stdout;
+        report.lines().next().unwrap().to_owned()
+    };
+    let cure = |code: &str| {
+        run_all(&node, finding(&node.check(vmid), code));
+        assert!(first_line().contains("its disks are ready"), "{}", first_line());
+    };
+    node.lab.rbd(&["trash", "mv", &image]);
+    assert!(first_line().contains("trash"), "{}", first_line());
+    cure("image-in-trash");
+
+    node.lab.rados(&["-p", "rbd", "rm", &format!("rbd_id.{image}")]);
+    assert!(!first_line().contains(IGNORED), "{}", first_line());
+    cure("image-name-lost");
+
+    let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+    node.append(&config, &format!("scsi1: shop:vm-{vmid}-disk-1\n"));
+    assert!(first_line().contains("scsi1: the image does not exist"), "{}", first_line());
 }
 
 /// For each key of an RBD storage, a line that Proxmox VE ignores without any effect.

@@ -3,15 +3,16 @@
 
 use crate::diagnose::disk_of;
 use crate::diagnose::finding::Finding;
+use crate::facts::ceph::image::ImageReading;
+use crate::facts::pve::keyring::KeyringFacts;
+use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{StorageFacts, Survey};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
 use std::cmp::Reverse;
 
 /// What a disk looks like if Proxmox VE looks for it in the wrong cluster, pool or namespace.
-const IN_WRONG_PLACE: [Code; 7] = [
-    Code::ImageInTrash,
+const IN_WRONG_PLACE: [Code; 5] = [
     Code::ImageMissing,
-    Code::ImageNameLost,
     Code::NamespaceMissing,
     Code::PoolErasureCoded,
     Code::PoolMissing,
@@ -68,8 +69,7 @@ fn first_cause(survey: &Survey, findings: &[Finding], finding: &Finding) -> Opti
     cause
 }
 
-/// Returns the mistake in one storage's configuration that explains a finding. An ignored line
-/// explains only what its own key decides.
+/// Returns the mistake in one storage's configuration that explains a finding.
 fn cause_in_storage(
     survey: &Survey,
     storage: &StorageFacts,
@@ -77,23 +77,13 @@ fn cause_in_storage(
     finding: &Finding,
 ) -> Option<Code> {
     let section = &storage.section;
-    let is_found = disk_of(survey, finding).is_some_and(|disk| disk.facts().is_some());
-    let is_misplaced = IN_WRONG_PLACE.contains(&finding.code) && !is_found;
-    if section.is_monhost_ignored() && (is_misplaced || IN_WRONG_CLUSTER.contains(&finding.code)) {
-        if section.monhost_dropped.is_some() {
-            return Some(Code::MonhostDropped);
-        }
-        return Some(Code::StorageLineDropped);
+    if IN_WRONG_PLACE.contains(&finding.code) && has_found_image(survey, &section.id) {
+        return None;
     }
-    let is_of_pool = matches!(finding.code, Code::PoolMissing | Code::PoolErasureCoded);
-    if is_misplaced && section.ignored_lines.contains_key("pool") {
-        return Some(Code::StorageLineDropped);
-    }
-    if is_misplaced && !is_of_pool && section.ignored_lines.contains_key("namespace") {
-        return Some(Code::StorageLineDropped);
-    }
-    if finding.code == Code::KeyringWithoutUser && is_meant_for_other_user(storage) {
-        return Some(Code::StorageLineDropped);
+    match ignored_key_behind(finding.code, section, storage.keyring.as_ref()) {
+        Some("monhost") if section.monhost_dropped.is_some() => return Some(Code::MonhostDropped),
+        Some(_) => return Some(Code::StorageLineDropped),
+        None => {}
     }
     if finding.code == Code::QemuKeyMissing {
         for other in findings {
@@ -109,13 +99,43 @@ fn cause_in_storage(
     None
 }
 
+/// Whether one of the guest's images was found on a storage, if only in the trash or without its
+/// name. Proxmox VE then looks in the right place.
+fn has_found_image(survey: &Survey, storage: &str) -> bool {
+    use ImageReading::{Found, InTrash, NameLost};
+    let mut disks = survey.disks.iter().filter(|disk| disk.disk.storage == storage);
+    disks.any(|disk| matches!(disk.reading, Some(Found(_) | InTrash(_) | NameLost(_))))
+}
+
+/// Returns the key of the ignored line in storage.cfg that explains a fault of the storage. A line
+/// explains only what its own key decides.
+pub fn ignored_key_behind(
+    fault: Code,
+    section: &RbdStorage,
+    keyring: Option<&KeyringFacts>,
+) -> Option<&'static str> {
+    let is_misplaced = IN_WRONG_PLACE.contains(&fault);
+    let is_of_pool = matches!(fault, Code::PoolMissing | Code::PoolErasureCoded);
+    if section.is_monhost_ignored() && (is_misplaced || IN_WRONG_CLUSTER.contains(&fault)) {
+        Some("monhost")
+    } else if is_misplaced && section.ignored_line("pool").is_some() {
+        Some("pool")
+    } else if is_misplaced && !is_of_pool && section.ignored_line("namespace").is_some() {
+        Some("namespace")
+    } else if fault == Code::KeyringWithoutUser && is_meant_for_other_user(section, keyring) {
+        Some("username")
+    } else {
+        None
+    }
+}
+
 /// Whether an ignored `username` line explains why the keyring lacks the storage's user. Beside a
 /// valid line, it does so only if the keyring is that of the user which it names.
-fn is_meant_for_other_user(storage: &StorageFacts) -> bool {
-    let Some(line) = storage.section.ignored_lines.get("username") else { return false };
-    let content = storage.keyring.as_ref().and_then(|keyring| keyring.content.known());
+fn is_meant_for_other_user(section: &RbdStorage, keyring: Option<&KeyringFacts>) -> bool {
+    let Some(line) = section.ignored_line("username") else { return false };
+    let content = keyring.and_then(|keyring| keyring.content.known());
     let user = format!("client.{}", line.text);
-    storage.section.username.is_none() || content.is_some_and(|it| it.others.contains(&user))
+    section.username.is_none() || content.is_some_and(|it| it.others.contains(&user))
 }
 
 /// Sorts findings by their severity, the most severe first, and then each cause before its

@@ -62,7 +62,7 @@ pub struct Finding {
     #[serde(skip)]
     pub long_lists: Vec<(String, String)>,
     /// The code of another finding of the same report, if this one is only its consequence.
-    #[serde(skip)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<Code>,
     /// How to fix it.
     pub remedy: Remedy,

@@ -1,5 +1,6 @@
 //! Parses storage.cfg the same way Proxmox VE does.
 
+use crate::base::nearest::nearest;
 use crate::base::plain::character;
 use crate::base::reading::Failure;
 use crate::facts::ceph::keyring::ADMIN;
@@ -309,12 +310,23 @@ fn add_ignored_lines(config: &mut StorageConfig, bytes: &[u8]) {
     }
 }
 
-/// Returns the key and the value of a line that may be malformed: `pool=team`, `Pool: team`.
+/// Returns the key and the value of a line that may be malformed: `pool=team`, `Pools: team`.
 fn property_meant(line: &[u8]) -> (String, String) {
     let is_separator = |c: char| c.is_whitespace() || c == '=' || c == ':';
     let line = lossy(line);
     let (key, value) = line.trim().split_once(is_separator).unwrap_or((line.trim(), ""));
-    (key.to_ascii_lowercase(), value.trim_start_matches(is_separator).to_owned())
+    (key_meant(key).unwrap_or(key).to_owned(), value.trim_start_matches(is_separator).to_owned())
+}
+
+/// Returns the property that a name is or most likely stands for, if that property decides where a
+/// storage's images are, or its user.
+fn key_meant(name: &str) -> Option<&'static str> {
+    match name.to_ascii_lowercase().as_str() {
+        // ceph.conf also takes `mon host`, and Ceph's programs have the option `--user`.
+        "mon" => Some("monhost"),
+        "user" => Some("username"),
+        name => nearest(name, ["monhost", "namespace", "pool", "username"]),
+    }
 }
 
 /// Whether the storage's cluster, pool, namespace or user would differ if this line counted. A line
@@ -651,7 +663,10 @@ fn check<'v>(kind: &Type, name: &str, value: Option<&'v [u8]>) -> Result<&'v [u8
             if name.contains(|c: char| c == ':' || c == '=' || c.is_ascii_uppercase()) {
                 return Err(Dropped::wrong("unknown".to_owned()));
             }
-            return Err(Dropped::for_unknown_option("unknown".to_owned()));
+            return Err(match key_meant(name) {
+                Some(meant) => Dropped::wrong(format!("unknown; did you mean `{meant}`?")),
+                None => Dropped::for_unknown_option("unknown".to_owned()),
+            });
         }
         _ => kind.required.iter().all(|(required, valid)| *required != name || valid(value)),
     };
@@ -967,6 +982,13 @@ mod tests {
             ("\n\tusername vms", "username 3 vms"),
             ("\tusername", "username 2 "),
             ("\tmonhost=127.0.0.9", "monhost 2 127.0.0.9"),
+            ("\tmon_host = 127.0.0.9", "monhost 2 127.0.0.9"),
+            ("\tmon host = 127.0.0.9", "monhost 2 host = 127.0.0.9"),
+            ("\tmonhosts 127.0.0.9", "monhost 2 127.0.0.9"),
+            ("\tpools team\n\tname-space a", "namespace 3 a, pool 2 team"),
+            ("\tuser vms", "username 2 vms"),
+            ("\tusernmae vms", "username 2 vms"),
+            ("\tdata_pool team\n\tport 6789\n\tmonhost 127.0.0.9\n\tmon_host 127.0.0.8", ""),
             ("\tpool=rbd\n\tusername=admin\n\tnamespace", ""),
             ("\tpool p\n\tpool p\n\tpool\n\tusername a\n\tusername", ""),
             ("\tnamespace a\n\tnamespace a\n\tkrbd no", ""),

@@ -488,8 +488,10 @@ fn nowhere(survey: &LeaveSurvey, row: &RehearsalRow, others: &[(&Column, &Cell)]
     if !unknown.is_empty() {
         return Why::Unknown(format!("whether it could start on {}", unknown.join(" or ")));
     }
-    let code =
-        |cell: &Cell| cell.reasons.first().map(|reason| reason.code.clone()).unwrap_or_default();
+    let code = |cell: &Cell| match cell.reasons.first() {
+        Some(reason) => reason.caused_by.as_ref().unwrap_or(&reason.code).clone(),
+        None => String::new(),
+    };
     let away = survey.away.iter().filter(|away| survey.loses(&away.node));
     let away = away.map(|away| (away.node.clone(), "counts as down".to_owned()));
     let others = others.iter().map(|(column, cell)| (column.node.clone(), code(cell)));

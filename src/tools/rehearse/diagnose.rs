@@ -79,6 +79,15 @@ pub struct ReportedFinding {
     pub disk: Option<String>,
     pub summary: String,
     pub detail: String,
+    /// The code of the finding that this one follows from.
+    #[serde(default)]
+    pub caused_by: Option<String>,
+}
+
+impl ReportedFinding {
+    fn follows_from(&self, other: &Self) -> bool {
+        self.caused_by.as_ref() == Some(&other.code)
+    }
 }
 
 /// Why there is no report of a node.
@@ -165,12 +174,27 @@ pub struct Cell {
     pub reasons: Vec<ReportedFinding>,
     /// Why there is no report of the node.
     pub silent: Option<NodeSilence>,
-    /// Findings that do not affect the verdict: skipped checks, `mode: report`, and resources that
-    /// may be insufficient.
+    /// Findings that do not affect the verdict: skipped checks, `mode: report`, resources that may
+    /// be insufficient, and the warnings from which a reason follows.
     pub remarks: Vec<ReportedFinding>,
 }
 
 impl Cell {
+    /// Returns the reasons and then the remarks, except that a cause precedes its consequences.
+    pub fn causes_first(&self) -> Vec<&ReportedFinding> {
+        let all = || self.reasons.iter().chain(&self.remarks);
+        let mut ordered = Vec::new();
+        for finding in all() {
+            let cause = all().find(|other| finding.follows_from(other));
+            for next in cause.into_iter().chain([finding]) {
+                if !ordered.contains(&next) {
+                    ordered.push(next);
+                }
+            }
+        }
+        ordered
+    }
+
     /// Whether nothing was found, but disks were left out for `mode: off`.
     pub fn is_unchecked(&self) -> bool {
         let is_skipped = |remark: &ReportedFinding| remark.code == Code::NotChecked.name();
@@ -275,16 +299,23 @@ fn cell(
             .filter(|finding| is_of_users(finding) && !reasons.contains(finding));
         reasons.extend(from_home.cloned().collect::<Vec<_>>());
     }
-    let is_remark = |finding: &&ReportedFinding| {
-        finding.code == Code::NotChecked.name()
-            || finding.code == Code::ReportOnly.name()
-            || finding.code == Code::ResourceMissing.name() && finding.severity == Severity::Warning
-    };
-    let remarks = reasons.iter().filter(is_remark).cloned().collect();
+    let remarks = reasons.iter().filter(|finding| is_remark(finding, &reasons)).cloned().collect();
     reasons.retain(|finding| finding.severity > Severity::Warning);
     reasons.sort_by_key(|finding| Reverse(finding.severity));
     let verdict = Verdict::by_gravest(reasons.first().map(|finding| finding.severity));
     Cell { verdict, reasons, silent: None, remarks }
+}
+
+/// Whether a finding is shown although it is no reason against the start.
+fn is_remark(finding: &ReportedFinding, all: &[ReportedFinding]) -> bool {
+    if finding.code == Code::NotChecked.name() || finding.code == Code::ReportOnly.name() {
+        return true;
+    }
+    if finding.severity != Severity::Warning {
+        return false;
+    }
+    let mut reasons = all.iter().filter(|other| other.severity > Severity::Warning);
+    finding.code == Code::ResourceMissing.name() || reasons.any(|it| it.follows_from(finding))
 }
 
 impl ReportedGuestCheck {
@@ -305,6 +336,7 @@ fn unsaid(summary: &str, detail: &str) -> ReportedFinding {
         disk: None,
         summary: summary.to_owned(),
         detail: detail.to_owned(),
+        caused_by: None,
     }
 }
 
@@ -340,6 +372,7 @@ mod tests {
             disk: Some("scsi0".to_owned()),
             summary,
             detail: String::new(),
+            caused_by: None,
         }
     }
 

@@ -97,8 +97,8 @@ fn reasons<'a>(
 ) -> impl Iterator<Item = (&'a str, &'a ReportedFinding)> {
     let cells = columns.iter().zip(&row.cells);
     cells.flat_map(|(column, cell)| {
-        let remarks = cell.remarks.iter().filter(|remark| !is_about_report_mode(remark));
-        cell.reasons.iter().chain(remarks).map(|finding| (column.node.as_str(), finding))
+        let findings = cell.causes_first().into_iter().filter(|it| !is_about_report_mode(it));
+        findings.map(|finding| (column.node.as_str(), finding))
     })
 }
 

@@ -49,7 +49,15 @@ pub struct DroppedLine {
 impl RbdStorage {
     /// Whether Proxmox VE uses this node's own cluster only because it ignores a `monhost` line.
     pub fn is_monhost_ignored(&self) -> bool {
-        self.monhost_dropped.is_some() || self.ignored_lines.contains_key("monhost")
+        self.ignored_line("monhost").is_some()
+    }
+
+    /// Returns the ignored line that was meant to give this key another value.
+    pub fn ignored_line(&self, key: &str) -> Option<&DroppedLine> {
+        match &self.monhost_dropped {
+            Some(line) if key == "monhost" => Some(line),
+            _ => self.ignored_lines.get(key),
+        }
     }
 
     /// Whether it is enabled and available on this node.

@@ -1,7 +1,7 @@
 //! `doctor` checks of a storage's cephx key: its type, and which programs on this node can use it.
 
 use crate::base::reading::Reading;
-use crate::diagnose::keys::code_of;
+use crate::diagnose::keys::{code_of, cure_without_keys_repair};
 use crate::facts::ceph::keyring::{KeyType, Keyring};
 use crate::facts::krbd::key_types;
 use crate::facts::pve::guest::{Disk, RbdDriver};
@@ -57,21 +57,29 @@ pub(super) fn of_qemu(storage: &StorageCheck) -> Option<DoctorCheck> {
     let id = &storage.section.id;
     let user = user_of(storage);
     let name = format!("qemu-key:{id}");
+    let connection = storage.connection.as_ref()?;
+    let by_hand = |file| cure_without_keys_repair(&storage.section, connection, file);
     if let Some(lacking) = &storage.qemu_keyring {
         let looked = lacking.found.as_ref().map_or_else(|| lacking.paths.join(", "), Clone::clone);
         let detail = format!("QEMU does not find the key of client.{user}; it looks in {looked}");
-        let lacks_user = storage.keyring.as_ref().is_some_and(KeyringFacts::lacks_user);
-        let cause = if lacks_user { Code::KeyringWithoutUser } else { Code::QemuKeyMissing };
-        return Some(DoctorCheck::fail(name, detail).remedy_of(cause));
+        let check = DoctorCheck::fail(name, detail);
+        if storage.keyring.as_ref().is_some_and(KeyringFacts::lacks_user) {
+            let cause = Code::KeyringWithoutUser;
+            return Some(check.remedy_of(cause).unless_explained(storage, cause));
+        }
+        let check = match by_hand(lacking.file()) {
+            Some(advice) => check.remedy(&advice),
+            None => check.remedy_of(Code::QemuKeyMissing),
+        };
+        return Some(check.unless_explained(storage, Code::QemuKeyMissing));
     }
     let second = storage.second_key.as_ref()?;
     let code = code_of(second, user)?;
     let state = blocks_if(code == Code::QemuKeyOutdated && second.by_blockdev == Some(true));
     let detail = format!("{} ({})", code.summary(), second.path);
-    Some(
-        DoctorCheck::new(name, state, detail)
-            .remedy(&Advice::RepairQemuKey { command: repair_command(id) }),
-    )
+    let repair = Advice::RepairQemuKey { command: repair_command(id) };
+    let advice = by_hand(&second.path).unwrap_or(repair);
+    Some(DoctorCheck::new(name, state, detail).remedy(&advice).unless_explained(storage, code))
 }
 
 /// Checks that Proxmox VE's own validation accepts the keyring.

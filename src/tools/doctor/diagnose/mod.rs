@@ -8,6 +8,7 @@ pub mod mode;
 mod node;
 mod storages;
 
+use crate::diagnose::causes::ignored_key_behind;
 use crate::diagnose::external_cluster::ClusterRoute;
 use crate::rbd::findings::{Advice, Code, Severity, ShellLine};
 use crate::settings::Problem;
@@ -102,6 +103,23 @@ impl DoctorCheck {
             [there, here] => format!("`{there}` on that cluster, then here `{here}`"),
             lines => lines.iter().map(ToString::to_string).collect::<Vec<_>>().join(" && "),
         }))
+    }
+
+    /// If an ignored line of storage.cfg explains the fault, names that line first and replaces the
+    /// remedy, which would change what is not broken.
+    fn unless_explained(mut self, storage: &StorageCheck, fault: Code) -> Self {
+        let StorageCheck { section, keyring, .. } = storage;
+        let Some(key) = ignored_key_behind(fault, section, keyring.as_ref()) else { return self };
+        let Some(ignored) = section.ignored_line(key) else { return self };
+        self.detail = format!(
+            "Proxmox VE ignores the storage's `{key}` in line {} of storage.cfg, which is probably \
+                why {}",
+            ignored.line, self.detail
+        );
+        self.remedy_of(match key {
+            "monhost" => Code::MonhostDropped,
+            _ => Code::StorageLineDropped,
+        })
     }
 
     fn remedy_text(mut self, text: impl Into<String>) -> Self {

@@ -91,32 +91,36 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
         ImageReading::PoolMissing if cluster.has_no_osd() => {
             fail(format!("the cluster has no pool {pool}, and no OSD"))
                 .remedy(&Advice::MonitorsPerhapsNew)
+                .unless_explained(storage, Code::PoolMissing)
         }
-        ImageReading::PoolMissing => {
-            fail(format!("the cluster has no pool {pool}")).remedy_of(Code::PoolMissing)
-        }
+        ImageReading::PoolMissing => fail(format!("the cluster has no pool {pool}"))
+            .remedy_of(Code::PoolMissing)
+            .unless_explained(storage, Code::PoolMissing),
         ImageReading::PoolErasureCoded => {
             fail(format!("the pool {pool} is erasure coded, so it can hold no image"))
                 .remedy_of(Code::PoolErasureCoded)
+                .unless_explained(storage, Code::PoolErasureCoded)
         }
         ImageReading::NamespaceMissing => {
             let namespace = storage.section.namespace.clone().unwrap_or_default();
-            fail(format!("the pool {pool} has no namespace {namespace}")).remedy(
-                &Advice::CreateNamespace { command: rbd(storage, &["namespace", "create"]) },
-            )
+            let command = rbd(storage, &["namespace", "create"]);
+            fail(format!("the pool {pool} has no namespace {namespace}"))
+                .remedy(&Advice::CreateNamespace { command })
+                .unless_explained(storage, Code::NamespaceMissing)
         }
         ImageReading::Unknown(failure) | ImageReading::ParentMissing(failure) => {
             let place = PoolAndNamespace { pool, namespace: storage.section.namespace.as_deref() };
             let has_caps = storage.caps.known().and_then(|caps| may(caps, place, ALL));
             // `rbd ls` would hang too, and caps that name the pool need not be written again.
             let hangs = failure.is_no_answer() || failure.origin == Origin::Late;
-            let advice = match failure.is_refusal() {
-                true if has_caps != Some(true) => template,
-                false if !hangs => list,
-                _ => Advice::CheckAllGuests,
-            };
-            fail(format!("{who} connects, but cannot read the pool {pool}: {failure}"))
-                .remedy(&advice)
+            let check = fail(format!("{who} connects, but cannot read the pool {pool}: {failure}"));
+            match failure.is_refusal() {
+                true if has_caps != Some(true) => {
+                    check.remedy(&template).unless_explained(storage, Code::RightsMissing)
+                }
+                false if !hangs => check.remedy(&list),
+                _ => check.remedy(&Advice::CheckAllGuests),
+            }
         }
     }
 }
@@ -179,13 +183,14 @@ fn unreached(storage: &StorageCheck, name: String, failure: &Failure) -> DoctorC
         reachability: storage.reachability.as_ref(),
         failure,
     };
-    let Finding { severity, summary, detail, remedy, .. } = attempt.why();
+    let Finding { code, severity, summary, detail, remedy, .. } = attempt.why();
     let state = Some(if severity == Severity::Unknown { severity } else { Severity::Blocker });
     let check = DoctorCheck::new(&name, state, format!("{summary}: {detail}"));
-    match remedy.commands.is_empty() {
+    let check = match remedy.commands.is_empty() {
         true => check.remedy_text(remedy.text),
         false => check.remedy_lines(storage, remedy.commands, |line| line),
-    }
+    };
+    check.unless_explained(storage, code)
 }
 
 /// Checks that the storage's user may blocklist a dead client, which breaking its lock requires.
