@@ -178,10 +178,11 @@ fn an_empty_list_of_monitors_is_named_in_the_first_line() {
     }
 }
 
-/// `ceph auth import` does not check caps, as `ceph auth caps` does.
+/// `ceph auth import` does not check caps, as `ceph auth caps` does. The cluster then has
+/// `HEALTH_ERR`, so no other test may share it.
 #[test]
 fn caps_that_the_monitors_cannot_parse_are_named_as_a_possible_cause() {
-    let (node, vmid) = node_on(Lab::shared(), "quoted");
+    let (node, vmid) = node_on(Lab::own(&[]), "quoted");
     let user = format!("quoted{vmid}");
     node.storage("quoted", &format!("username {user}"));
     let key = node.lab.ceph(&["auth", "get-key", "client.vms"]);
@@ -199,10 +200,10 @@ fn caps_that_the_monitors_cannot_parse_are_named_as_a_possible_cause() {
     let found = finding(&report, "cluster-not-asked");
     assert_eq!(report["verdict"], "unknown");
     assert!(found["summary"].as_str().unwrap().contains("caps"), "{found:#}");
-    let command = format!("ceph auth get client.{user}");
-    assert!(found["remedy"]["text"].as_str().unwrap().contains(&command), "{found:#}");
-    assert!(paste(&node, &command).stdout.contains("'profile rbd'"));
-    node.lab.ceph(&["auth", "rm", &format!("client.{user}")]);
+    let advice = format!("`ceph health detail` lists client.{user} under AUTH_BAD_CAPS");
+    assert!(found["remedy"]["text"].as_str().unwrap().contains(&advice), "{found:#}");
+    let health = paste(&node, "ceph health detail").stdout;
+    assert!(health.contains("AUTH_BAD_CAPS") && health.contains(&user), "{health}");
 }
 
 /// librados writes `server name not found` to standard output.

@@ -3,7 +3,6 @@
 //! The first step that failed is the cause, since the later ones were never tried.
 
 use crate::base::command::Command;
-use crate::base::quote::quoted;
 use crate::base::reading::{Errno, Failure, Origin, Reading, is_not_permitted};
 use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
@@ -100,7 +99,7 @@ impl Attempt<'_> {
         let probes = self.probes();
         // A monitor that cannot parse a user's caps accepts its key, and then drops its requests.
         if probes.iter().any(MonProbe::is_right) && self.connection.keyring.is_some() {
-            let user = quoted(format!("client.{}", self.connection.user));
+            let user = format!("client.{}", self.connection.user);
             return finding.told_as(Variant::LoginNotFinishedInTime { user });
         }
         let reaches_none = probes.iter().all(|it| matches!(it.answer, ProbeAnswer::Failed(_)));

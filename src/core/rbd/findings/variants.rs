@@ -663,10 +663,10 @@ variants! {
         LoginNotFinishedInTime { user } Anytime
             summary "the monitors answer, but the login did not finish in time; this node or the \
                 cluster may be slow, or the caps of the storage's user may be malformed"
-            remedy "If `rbd` hangs too, look at the mon caps in `ceph auth get {user}`. A monitor \
-                leaves a user waiting if it cannot parse them, for example because of a second \
-                pair of quotes, and logs \"unparseable caps\". Otherwise see whether this node is \
-                overloaded, and raise `connect_timeout` if it is often that slow";
+            remedy "See whether `ceph health detail` lists {user} under AUTH_BAD_CAPS. Monitors \
+                leave a user waiting if they cannot parse its caps, for example because of a \
+                second pair of quotes. Otherwise see whether this node is overloaded, and raise \
+                `connect_timeout` if it is often that slow";
     }
     MonitorsNotNamed {
         MonitorListEmpty Anytime
