@@ -251,7 +251,8 @@ fn a_start_that_the_last_release_has_deferred_is_made_and_runs_the_script() {
     let vmid = boot.guest_with_script("order=1,up=0", "");
     boot.task("startall", "", "TASK OK\n");
     boot.task("qmstart", &vmid.to_string(), "TASK ERROR: hookscript error\n");
-    let note = r#"{"note":{"episode":{"secs":0,"nanos":0},"at":{"secs":9,"nanos":5},"reason":"no Ceph"}}"#;
+    let note =
+        r#"{"note":{"episode":{"secs":0,"nanos":0},"at":{"secs":9,"nanos":5},"reason":"no Ceph"}}"#;
     let ledger = r#"{"entries":{"VMID":{"episode":{"secs":0,"nanos":0},"by_person":false,"state":{"Waiting":{"disks":{"Away":"no Ceph"},"since":{"secs":0,"nanos":0},"asked":null,"failures":0}}}},"is_open":true,"is_past_boot":false,"is_start_all_over":true,"asked":null,"bulk_starts":[],"waiting_since":null,"is_mailed":false}"#;
     let success = r#"{"script":"local:snippets/VMID.sh","at":{"secs":8,"nanos":0}}"#;
     let files =
