@@ -274,7 +274,7 @@ fn a_mount_counts_as_earlier_only_if_a_new_service_sees_it_before_the_guest_has_
     };
     let at_boot = with(mounted_on_the_host, |it| it.state().tasks.clear());
     holds_unless(
-        &at_boot,
+        at_boot,
         is_recorded,
         &[
             ("its start has failed", |it| it.state().add_start(50, failed())),
@@ -362,7 +362,7 @@ fn a_scripts_yes_does_not_cover_a_later_start_of_a_guest_with_the_same_disk() {
     };
     let overtaken = with(with_common_disk, |it| it.start_other(60));
     holds_unless(
-        &overtaken,
+        overtaken,
         is_refused,
         &[
             ("the other start has begun first", |it| it.tasks[0].begun = secs(59)),
@@ -379,7 +379,7 @@ fn a_scripts_yes_does_not_cover_a_later_start_of_a_guest_with_the_same_disk() {
         ],
     );
     assert_each(
-        &overtaken,
+        overtaken,
         is_refused,
         true,
         &[
