@@ -204,6 +204,19 @@ mod tests {
     use crate::testing::{put, quorate_node};
 
     #[test]
+    fn a_template_claims_no_disk() {
+        let (_directory, root) = quorate_node();
+        put(&root, "/etc/pve/storage.cfg", "");
+        std::os::unix::fs::symlink("nodes/pve1", root.path("/etc/pve/local")).unwrap();
+        for template in [0, 1] {
+            let config = format!("template: {template}\nscsi1: /dev/sdb\n");
+            put(&root, "/etc/pve/nodes/pve1/qemu-server/516.conf", config);
+            let guests = read_guests(&root, &Tasks::from_now(&root), |_, _| ()).unwrap();
+            assert_eq!(guests[&516].claims.disks.is_empty(), template == 1);
+        }
+    }
+
+    #[test]
     fn guests_are_read_although_the_kernels_devices_cannot_be() {
         let (_directory, root) = quorate_node();
         put(&root, "/etc/pve/storage.cfg", "rbd: ceph\n\tpool rbd\n\tcontent images\n");

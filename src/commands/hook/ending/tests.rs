@@ -3,8 +3,9 @@
 use super::*;
 use crate::change::own_maps::tests::{UNMAPPED, node_with_own_map};
 use crate::change::tests::node;
+use crate::sys::time::now;
 use crate::testing::own_process::{in_own_process, output_of_own_process};
-use crate::testing::wait_until;
+use crate::testing::{HANG, put, quorate_node, wait_until};
 use std::sync::mpsc::channel;
 
 /// How long a test looks for something that must not happen. A slow machine cannot make it fail.
@@ -84,4 +85,30 @@ fn the_deadline_does_not_cut_off_the_clean_up_of_a_hook_that_has_finished() {
         ending.set_deadline(since_boot());
         assert!(!crate::sys::retry::until(MOMENT, MOMENT / 100, shutdown::has_begun));
     });
+}
+
+#[test]
+fn a_guest_with_the_same_disk_stops_only_a_start_that_has_waited_and_may_be_refused() {
+    let (_directory, root) = quorate_node();
+    put(&root, "/etc/pve/storage.cfg", "");
+    std::os::unix::fs::symlink("nodes/pve1", root.path("/etc/pve/local")).unwrap();
+    for vmid in [516, 517] {
+        put(&root, &format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), "scsi1: /dev/sdb\n");
+    }
+    let (begun, at) = (since_boot().as_millis() / 10, now().as_secs());
+    let upid = format!("UPID:pve1:00000001:{begun:08X}:{at:08X}:qmstart:517:root@pam:");
+    put(&root, &format!("/var/log/pve/tasks/0/{upid}"), "TASK OK\n");
+    let refusal = |fallback, ended| {
+        let ending = pre_start(&root);
+        let success =
+            ScriptSuccess { script: "own.sh".to_owned(), began: Duration::ZERO, at: ended };
+        ending.state().script_success = Some(success);
+        ending.set_fallback(fallback);
+        ending.refusal_for_other_guest()
+    };
+    let (start, long_ago) = (Fallback::Start(OnError::Allow), Duration::ZERO);
+    assert_eq!(refusal(start, long_ago), Some(Exit::Refused));
+    assert_eq!(refusal(start, since_boot() + HANG), None, "the script's answer is fresh");
+    assert_eq!(refusal(Fallback::Report, long_ago), None);
+    assert_eq!(refusal(Fallback::Migration, long_ago), None);
 }
