@@ -104,4 +104,12 @@ mod tests {
         assert!(overlap("01:00", "0000:01:00.1") && overlap("01:00.1", "0000:01:00.1"));
         assert!(!overlap("01:00.0", "01:00.1") && !overlap("01:00", "0001:01:00"));
     }
+
+    #[test]
+    fn only_disks_under_dev_are_devices_of_the_node() {
+        let disk = |name: &str| WrittenDisk { name: name.to_owned(), ..WrittenDisk::default() };
+        let names = ["local-lvm:vm-100-disk-0", "/dev/sdb", "/srv/dev/disk.raw", "/dev/dm-3"];
+        let claims = Claims { disks: names.map(disk).to_vec(), ..Claims::default() };
+        assert_eq!(claims.devices(), ["/dev/sdb", "/dev/dm-3"]);
+    }
 }
