@@ -197,10 +197,19 @@ fn caps_that_the_monitors_cannot_parse_are_named_as_a_possible_cause() {
     }
     in_haste(&node);
     let report = node.check(vmid);
-    let found = finding(&report, "cluster-not-asked");
-    assert_eq!(report["verdict"], "unknown");
-    assert!(found["summary"].as_str().unwrap().contains("caps"), "{found:#}");
-    let advice = format!("`ceph health detail` lists client.{user} under AUTH_BAD_CAPS");
+    // Ceph 20 rejects such a user, and earlier releases leave it waiting.
+    let (found, who) = if report["verdict"] == "blocked" {
+        let mut rbd = node.lab.command("rbd");
+        rbd.args(["--id", &user, "--keyring"]).arg(node.path("/etc/pve/priv/ceph/quoted.keyring"));
+        assert_eq!(rbd.arg("ls").output().unwrap().status.code(), Some(13));
+        (finding(&report, "cluster-auth-failed"), "the user".to_owned())
+    } else {
+        assert_eq!(report["verdict"], "unknown");
+        let found = finding(&report, "cluster-not-asked");
+        assert!(found["summary"].as_str().unwrap().contains("caps"), "{found:#}");
+        (found, format!("client.{user}"))
+    };
+    let advice = format!("`ceph health detail` lists {who} under AUTH_BAD_CAPS");
     assert!(found["remedy"]["text"].as_str().unwrap().contains(&advice), "{found:#}");
     let health = paste(&node, "ceph health detail").stdout;
     assert!(health.contains("AUTH_BAD_CAPS") && health.contains(&user), "{health}");

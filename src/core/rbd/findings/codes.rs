@@ -212,7 +212,8 @@ codes! { findings {
         Anytime
         "Compare the storage's keyring with the key that the cluster has for the user (`ceph auth \
             get client.USER`). If they differ, back up the keyring and write the cluster's key to \
-            it";
+            it. If they are the same, see whether `ceph health detail` lists the user under \
+            AUTH_BAD_CAPS";
     KeyringUnreadable "keyring-unreadable" Blocker/Warning
         was ClusterAuthFailed ClusterUnreachable
         "Ceph's libraries on this node cannot read the storage's keyring; QEMU and rbd use the \
