@@ -51,7 +51,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The lab starts its own Ceph, kernels and networks, and uses /dev/kvm.
       # Tests wait for processes to be gone, so the first process has to reap orphans.
       options: --privileged --init

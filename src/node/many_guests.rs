@@ -80,7 +80,7 @@ pub fn survey_and_judge<Report>(
     let limit = options.deadline.unwrap_or(scaled);
     let limit = options.at_most.map_or(limit, |most| limit.min(most));
     let steps = (images as u64, "reading images".to_owned());
-    let bar = progress::bar("{pos}/{len}", Some(steps).filter(|_| images > 1 && !options.quiet));
+    let bar = progress::bar("{pos}/{len}", (images > 1 && !options.quiet).then_some(steps));
     let on_image = || bar.inc(1);
     let policy = |guest: &Guest| {
         let (policy, problems) = Policy::of(&settings, guest);

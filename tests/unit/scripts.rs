@@ -64,7 +64,7 @@ echo "$0 $*" >>calls
 case "$0 $*" in
     *"${FAILING:-nothing fails}"*) exit "${FAILING_WITH:-1}" ;;
     *"/cargo test "*--no-run*) exec "$REAL_CARGO" "$@" ;;
-    *"/cargo clippy --version") echo "clippy ${CLIPPY:-0.1.95}" ;;
+    *"/cargo clippy --version") echo "clippy ${CLIPPY:-0.1.100}" ;;
     *"/ceph --version")
         case ${SUITE:-$(. /etc/os-release; echo "$VERSION_CODENAME")} in
             bookworm) echo ceph version 16.2.15 ;;

@@ -273,7 +273,7 @@ impl VolumeLine<'_> {
     fn note(&self, file: &str) -> Option<Note> {
         Some(match self.trouble.as_ref()? {
             LineTrouble::Dropped(dropped) => Note {
-                disk: Some(self.key.clone()).filter(|_| !dropped.unknown_option),
+                disk: (!dropped.unknown_option).then(|| self.key.clone()),
                 may_be_newer: dropped.may_be_newer(),
                 ..Note::new(file, self.number, dropped.describe(&excerpt(self.key.as_bytes())))
             },

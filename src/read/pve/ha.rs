@@ -161,7 +161,7 @@ fn parse(text: &str) -> BTreeMap<u32, Resource> {
         let state = section.get("state").filter(|state| *state != "enabled");
         let state = state.unwrap_or("started").to_owned();
         let is_managed = state != "ignored";
-        Some((section.id.parse().ok()?, Resource { kind, state })).filter(|_| is_managed)
+        is_managed.then_some((section.id.parse().ok()?, Resource { kind, state }))
     };
     sections(text).into_iter().filter_map(resource).collect()
 }

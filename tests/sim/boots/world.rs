@@ -17,7 +17,7 @@ use std::time::Duration;
 impl Machine {
     pub fn task_facts(&self) -> Vec<TaskFacts> {
         let facts = |task: &Task| {
-            let starter = Some(task.starter).filter(|_| task.has_worker);
+            let starter = task.has_worker.then_some(task.starter);
             let kind = match task.kind {
                 TaskKind::BulkStart(_) => TaskKind::BulkStart(starter),
                 kind => kind,
