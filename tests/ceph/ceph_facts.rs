@@ -781,10 +781,9 @@ fn facts_process(lab: &Lab, seconds: &str, images: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Cargo builds examples beside the tests.
+/// Cargo puts its directory of examples beside the program.
 pub fn example(name: &str) -> std::path::PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.parent().and_then(std::path::Path::parent).unwrap().join("examples").join(name)
+    std::path::Path::new(env!("CARGO_BIN_EXE_rbd-preflight")).with_file_name("examples").join(name)
 }
 
 /// The cluster stays frozen, so only a timeout can end each call.
