@@ -214,6 +214,24 @@ fn the_task_log_names_a_guests_own_script_once_and_with_its_phase() {
     );
 }
 
+/// Proxmox VE 9.3 calls this phase for each PCI device. A failure stops the start, unless the last
+/// line on stderr is the one with which its former example script rejects a phase.
+#[test]
+fn a_script_that_rejects_a_new_phase_has_the_last_word() {
+    let tree = Tree::new();
+    let script =
+        "#!/bin/sh\necho \"$PVE_HOOK_ID\"\necho \"got unknown phase '$2'\" >&2\nexit 255\n";
+    executable(&tree.path(OLD), script);
+    tree.good("rbd-preflight", &["attach", "517", "--yes"]);
+    let snippet = tree.path("/var/lib/vz/snippets/rbd-preflight+local+old.sh");
+    let call = ["PVE_HOOK_ID=hostpci0", snippet.to_str().unwrap(), "517", "post-pci-prepare"];
+    let ran = tree.run("env", &call);
+    assert_eq!(
+        (ran.code, ran.stdout.as_str(), ran.stderr.as_str()),
+        (255, "hostpci0\n", "got unknown phase 'post-pci-prepare'\n")
+    );
+}
+
 #[test]
 fn a_script_that_cannot_be_located_is_left_alone_but_runs_if_our_snippet_calls_it() {
     let tree = Tree::new();
