@@ -113,7 +113,8 @@ fn a_guest_stays_down_whose_disk_outside_ceph_was_given_to_another_guest() {
     boot.add_line(onboot, "scsi1: /dev/sdc");
     boot.add_line(stopped, "scsi1: local:1/vm-1-disk-0.raw");
     boot.wait_for("the service to notice", |boot| boot.said().matches("stays down").count() == 3);
-    assert!(boot.mails().contains(&has_its_disk(stopped)), "{}", boot.mails());
+    // The service sends the mail after it has written its log.
+    boot.wait_for("the mail", |boot| boot.mails().contains(&has_its_disk(stopped)));
     boot.start_by_hand(stopped);
     let reasons = [(attached, spare), (detached, onboot), (with_volume, stopped)];
     boot.assert_stay_down(&reasons.map(|(vmid, other)| (vmid, has_its_disk(other))));
