@@ -652,6 +652,7 @@ fn what_is_not_safe_is_refused() {
     guest.assert_refused("cache mode");
 
     let guest = Guest::start(1, Started { errors: "default", ..USUAL });
+    guest.node.lift_time_limits();
     guest.fence();
     wait_until("the guest to see errors", HANG, || guest.log().contains("error"));
     guest.assert_refused("werror=stop");

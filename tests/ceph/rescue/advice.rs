@@ -17,11 +17,14 @@ impl Guest {
         });
     }
 
-    /// Returns the remedies of the dead disks.
+    /// Returns the remedies of the dead disks. There must be one, or else the report shows why not.
     fn remedies(&self) -> Vec<Value> {
         let report = self.node.check(self.vmid);
         let findings = report["findings"].as_array().unwrap().iter();
-        findings.filter(|it| it["code"] == "disk-dead").map(|it| it["remedy"].clone()).collect()
+        let dead = findings.filter(|it| it["code"] == "disk-dead");
+        let remedies: Vec<Value> = dead.map(|it| it["remedy"].clone()).collect();
+        assert!(!remedies.is_empty(), "no disk is dead in {report:#}");
+        remedies
     }
 }
 
@@ -29,6 +32,7 @@ impl Guest {
 #[test]
 fn a_guest_that_does_not_pause_is_not_told_to_pause_for_its_efi_disk() {
     let guest = Guest::start(1, Started { errors: "default", ..USUAL });
+    guest.node.lift_time_limits();
     guest.fence();
     [&guest.images[0], &guest.efi].iter().for_each(|image| guest.wait_until_unwatched(image));
     wait_until("the guest to see an error", HANG, || guest.log().contains("error"));
