@@ -17,14 +17,13 @@ impl Guest {
         });
     }
 
-    /// Returns the remedies of the dead disks. There must be one, or else the report shows why not.
+    /// Returns the remedies of the dead disks.
     fn remedies(&self) -> Vec<Value> {
         let report = self.node.check(self.vmid);
+        // If no disk is dead, this fails and shows the report.
+        finding(&report, "disk-dead");
         let findings = report["findings"].as_array().unwrap().iter();
-        let dead = findings.filter(|it| it["code"] == "disk-dead");
-        let remedies: Vec<Value> = dead.map(|it| it["remedy"].clone()).collect();
-        assert!(!remedies.is_empty(), "no disk is dead in {report:#}");
-        remedies
+        findings.filter(|it| it["code"] == "disk-dead").map(|it| it["remedy"].clone()).collect()
     }
 }
 
