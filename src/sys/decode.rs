@@ -4,7 +4,11 @@
 /// Invalid bytes, such as an umlaut in Latin-1, become U+FFFD. UTF-16 without the mark gives a text
 /// with NUL characters, which the parsers of settings and surveys reject.
 pub fn decode(bytes: &[u8]) -> String {
-    encoding_rs::UTF_8.decode(bytes).0.into_owned()
+    match bytes {
+        [0xff, 0xfe, text @ ..] => String::from_utf16le_lossy(text),
+        [0xfe, 0xff, text @ ..] => String::from_utf16be_lossy(text),
+        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8_lossy(text).into_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -26,6 +30,7 @@ mod tests {
             assert_eq!(decode(&bytes), text, "{bytes:x?}");
         }
         assert_eq!(decode(b"# gr\xf6\xdfe\n"), "# gr\u{fffd}\u{fffd}e\n");
+        assert_eq!(decode(b"\xff\xfea\0b"), "a\u{fffd}", "a file that was cut off");
         assert_eq!(decode(b""), "");
     }
 }

@@ -155,7 +155,7 @@ fn the_product_builds_with_its_rust_version() {
         .find(|package| text(package, "name") == "rbd-preflight")
         .and_then(version)
         .unwrap();
-    assert_eq!(ours, [1, 85], "what design.md says");
+    assert_eq!(ours, [1, 100], "what the README says");
     let mut looked_at = 0;
     for package in packages.iter().filter(|package| product.contains(text(package, "id"))) {
         let needs = version(package).unwrap_or_default();

@@ -52,6 +52,11 @@ impl From<MissingLibrary> for Failure {
     }
 }
 
+/// Returns the dynamic loader's own message. The error itself only says which call has failed.
+fn loader_message(error: libloading::Error) -> String {
+    anyhow::Error::new(error).root_cause().to_string()
+}
+
 /// Makes a table of C functions and the function that fills it from a library.
 macro_rules! functions {
     ($table:ident, $library:literal, $package:literal,
@@ -62,11 +67,11 @@ macro_rules! functions {
             fn load(library: &str) -> Result<Self, String> {
                 // SAFETY: Ceph's libraries only run ordinary C++ initialisers when they are loaded.
                 let opened = unsafe { libloading::Library::new(library) };
-                let opened = opened.map_err(|e| e.to_string())?;
+                let opened = opened.map_err(loader_message)?;
                 let table = Self { $(
                     // SAFETY: the type is the function's signature in Ceph's header.
                     $name: *unsafe { opened.get(concat!(stringify!($name),
-                        "\0").as_bytes()) }.map_err(|e| e.to_string())?,
+                        "\0").as_bytes()) }.map_err(loader_message)?,
                 )* };
                 // Ceph's threads outlive every handle, so the library stays loaded until the
                 // process ends.
