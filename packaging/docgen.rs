@@ -94,7 +94,7 @@ fn man_page(command: &Command, page: &Command) -> Result<Vec<u8>> {
 
 /// What the help tells below the options, for every subcommand.
 fn exit_status(roff: &mut Roff, command: &Command) {
-    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let text = command.get_after_help().map_or_default(ToString::to_string);
     roff.control("SH", ["EXIT STATUS"]);
     roff.text([roman(text.trim_start_matches("Exit codes: "))]);
 }

@@ -10,7 +10,7 @@ use crate::sys::root::Root;
 use std::time::Duration;
 
 /// How long a test waits before it takes something for hung. This says nothing about speed.
-pub const HANG: Duration = Duration::from_secs(180);
+pub const HANG: Duration = Duration::from_mins(3);
 
 /// Polls until `yes` returns true, and panics after [`HANG`].
 pub fn wait_until(what: &str, yes: impl FnMut() -> bool) {

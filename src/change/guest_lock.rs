@@ -96,7 +96,10 @@ fn keep(root: &Root, vmid: u32, held: HeldLock, work: WorkLength, ended: &Receiv
         };
         let waiting = lock.waiting(root);
         let replacing = waiting.iter().flatten().find_map(Waiting::replaces_images);
-        if let (false, WorkLength::Long, Some(task)) = (has_warned, work, replacing) {
+        if !has_warned
+            && work == WorkLength::Long
+            && let Some(task) = replacing
+        {
             has_warned = true;
             let line = format!(
                 "the task {task} has to wait and may time out: an image of its guest is being \
@@ -135,6 +138,7 @@ mod tests {
     use crate::base::reading::Reading;
     use crate::read::pve::guest_flock::is_held;
     use crate::testing::wait_until;
+    use std::assert_matches;
     use std::process::{Child, Command};
 
     /// A node with the VM 516, on which processes and their locks are the real ones.
@@ -202,7 +206,7 @@ fcntl.flock(open(sys.argv[1], 'a'), fcntl.LOCK_EX)";
         let (_directory, root) = node();
         let _task = guest_flock::hold(&root, 516).unwrap().unwrap();
         let busy = GuestLock::take(&root, 516, WorkLength::Short).err().unwrap();
-        assert!(matches!(busy, ActionResult::Busy { why } if why.contains("another task")));
+        assert_matches!(busy, ActionResult::Busy { why } if why.contains("another task"));
     }
 
     #[test]

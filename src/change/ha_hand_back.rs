@@ -21,11 +21,11 @@ use std::time::{Duration, SystemTime};
 /// How the journal names both changes.
 const HAND_BACK: &str = "give-back-to-ha";
 /// How long the HA manager may take to notice a request. It polls every ten seconds.
-const NOTICE: Duration = Duration::from_secs(60);
+const NOTICE: Duration = Duration::from_mins(1);
 /// The interval for polling HA's resource config for changes by others.
 const PAUSE: Duration = Duration::from_millis(300);
 /// How long to try to enable a guest again: /etc/pve may be read-only for a while.
-const ENABLE: Duration = Duration::from_secs(300);
+const ENABLE: Duration = Duration::from_mins(5);
 /// A guest that has been disabled for longer than this, in seconds, is assumed to be disabled on
 /// purpose.
 const MAX_DISABLED_SECS: u64 = 24 * 3600;

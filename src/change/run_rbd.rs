@@ -30,7 +30,9 @@ pub fn run_rbd(
 ) -> ActionResult {
     let action = permit.change();
     let mut watch = |stream, bytes: &[u8]| {
-        if let (Stream::Stderr, Some(percent)) = (stream, percent(bytes)) {
+        if stream == Stream::Stderr
+            && let Some(percent) = percent(bytes)
+        {
             progress(percent);
         }
     };

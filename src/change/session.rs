@@ -189,7 +189,9 @@ impl GuestSession {
         // Under such a lock nothing is repaired anyway, so the tasks can only change the advice.
         let forbids_changes =
             self.task_lock(&survey).is_some_and(|lock| !HARMLESS_LOCKS.contains(&lock));
-        if let (Some(tasks), true) = (tasks, forbids_changes) {
+        if let Some(tasks) = tasks
+            && forbids_changes
+        {
             tasks.add_running_tasks(&self.root, &mut survey);
         }
         // A timeout shorter than `connect_timeout` does not prove that the cluster is down.

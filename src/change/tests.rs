@@ -25,6 +25,7 @@ use crate::testing::HANG;
 use anyhow::Result;
 use nix::fcntl::{Flock, FlockArg};
 use serde_json::json;
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::time::Duration;
@@ -176,14 +177,14 @@ fn a_device_whose_number_is_another_images_by_now_is_not_unmapped() {
     std::fs::remove_dir_all(root.path("/sys/bus/rbd/devices/0")).unwrap();
     assert_eq!(unmapped(&root).0, ActionResult::withheld("/dev/rbd0 is no longer mapped"));
     let (_directory, root) = node("a");
-    assert!(matches!(unmapped(&root).0, ActionResult::Done { .. }));
+    assert_matches!(unmapped(&root).0, ActionResult::Done { .. });
 }
 
 #[test]
 fn pve_begins_nothing_with_a_guest_whose_disk_is_being_unmapped() {
     let (_directory, root) = node("a");
     let (result, pve_could) = unmapped(&root);
-    assert!(matches!(result, ActionResult::Done { .. }), "{result:?}");
+    assert_matches!(result, ActionResult::Done { .. });
     assert_eq!(pve_could, [false], "nor the first task after a boot");
     for vmid in [516, 600] {
         let pve =

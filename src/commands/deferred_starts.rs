@@ -28,7 +28,7 @@ use anyhow::Result;
 use std::time::Duration;
 
 /// The minimum time limit for all starts together: the same as for one manual start.
-const ONE_START: Duration = Duration::from_secs(600);
+const ONE_START: Duration = Duration::from_mins(10);
 
 pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
     let settings = load_readable_settings(root).0.general();

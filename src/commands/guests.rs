@@ -19,8 +19,7 @@ pub fn known_storage(root: &Root, id: &str) -> Result<()> {
         return Ok(());
     }
     let known = config.rbd.iter().map(|storage| storage.id.as_str());
-    let hint =
-        nearest(id, known).map(|meant| format!("; did you mean `{meant}`?")).unwrap_or_default();
+    let hint = nearest(id, known).map_or_default(|meant| format!("; did you mean `{meant}`?"));
     Err(ExitCodeError::error(
         Exit::Usage,
         format!("there is no storage `{id}` in storage.cfg{hint}"),
@@ -63,7 +62,9 @@ pub fn find_vmid(root: &Root, guest: &GuestName) -> Result<u32> {
         all_guests(root)?.into_iter().filter_map(named).collect();
     let has_name = |(known, _): &&(String, GuestFile)| known.eq_ignore_ascii_case(name);
     let found: Vec<&GuestFile> = guests.iter().filter(has_name).map(|(_, file)| file).collect();
-    if let (None, Some(vmid)) = (found.first(), spoken_vmid(name)) {
+    if found.is_empty()
+        && let Some(vmid) = spoken_vmid(name)
+    {
         return Ok(vmid);
     }
     let message = match found.as_slice() {

@@ -20,10 +20,10 @@ impl Log for Both {
 
     fn log(&self, record: &Record) {
         let message = plain(&record.args().to_string());
-        if record.level() <= JOURNAL {
-            if let Some(journal) = &self.journal {
-                journal.log(&record.to_builder().args(format_args!("{message}")).build());
-            }
+        if record.level() <= JOURNAL
+            && let Some(journal) = &self.journal
+        {
+            journal.log(&record.to_builder().args(format_args!("{message}")).build());
         }
         if record.level() <= self.stderr {
             let level = record.level().as_str().to_lowercase();

@@ -148,7 +148,9 @@ impl RepairTimeLimits {
     fn new(root: &Root, options: &Repair, begun: Duration) -> Result<Self> {
         let limit = options.deadline.map(Duration::from_secs);
         let general = load_settings(root)?.general();
-        if let (true, Some(limit)) = (options.onboot, limit) {
+        if options.onboot
+            && let Some(limit) = limit
+        {
             Watchdog::start((begun + limit + LAST_GRACE).saturating_sub(since_boot()), move || {
                 let seconds = (limit + LAST_GRACE).as_secs();
                 errln!("rbd-preflight: gave up after {seconds} s; the hook does the rest");

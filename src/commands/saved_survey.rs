@@ -59,7 +59,7 @@ fn unfenced(text: &str) -> &str {
     else {
         return text;
     };
-    let inside = rest.split_once('\n').map_or("", |(_, inside)| inside);
+    let inside = rest.split_once('\n').map_or_default(|(_, inside)| inside);
     inside.split("```").next().unwrap_or_default()
 }
 

@@ -46,7 +46,7 @@ impl SnippetPlace {
             )
         })?;
         let rules = storages.rules(storage);
-        let kind = rules.map_or("", |rules| rules.storage_type);
+        let kind = rules.map_or_default(|rules| rules.storage_type);
         let warning = matches!(kind, "cephfs" | "nfs" | "cifs").then(|| {
             format!(
                 "{storage} is a network storage ({kind}): while it is not mounted, Proxmox VE \
@@ -60,7 +60,7 @@ impl SnippetPlace {
     /// Returns the snippet's location for one of its volume IDs.
     pub fn of(storages: &StorageConfig, volid: &str) -> Result<Self> {
         let path = snippet::path(storages, volid).map_err(anyhow::Error::msg)?;
-        let storage = parse(volid).map_or("", |(storage, _)| storage);
+        let storage = parse(volid).map_or_default(|(storage, _)| storage);
         let shared = storages.others.get(storage).is_some_and(|storage| storage.shared);
         let mount_point = storages.others.get(storage).and_then(|it| it.mount_point.clone());
         Ok(Self { storage: storage.to_owned(), volid: volid.to_owned(), path, shared, mount_point })

@@ -22,7 +22,7 @@ pub fn test_advice(
     }
     let (result, output) = captured(run).context("nothing was done: cannot check the advice")?;
     // The advice of a refusal is in its error.
-    let refusal = result.as_ref().err().map(error_text).unwrap_or_default();
+    let refusal = result.as_ref().err().map_or_default(error_text);
     let wanted = format!("{STILL_ADVISED} {id} ");
     if output.contains(&wanted) || refusal.contains(&wanted) {
         return Ok(Exit::Ready);

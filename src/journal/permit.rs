@@ -152,6 +152,7 @@ mod tests {
     use crate::rbd::action::ActionResult;
     use crate::sys::root::Root;
     use anyhow::bail;
+    use std::assert_matches;
     use std::cell::Cell;
 
     /// The lock of the target with this number.
@@ -180,7 +181,7 @@ mod tests {
                 ActionResult::done()
             },
         );
-        assert!(matches!(result, ActionResult::Done { .. }));
+        assert_matches!(result, ActionResult::Done { .. });
         assert_eq!(journal.read_all().unwrap().0.len(), 2);
     }
 

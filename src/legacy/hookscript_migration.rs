@@ -41,7 +41,9 @@ pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
         Some(format!("{time} {}\n", snapshot.name))
     };
     let lines: String = plain_snapshots.filter_map(line).collect();
-    if let (Some(script), false) = (our_snippet::innermost(&volid), lines.is_empty()) {
+    if let Some(script) = our_snippet::innermost(&volid)
+        && !lines.is_empty()
+    {
         let permit = Permit::for_own_file(OwnFile::NotedSnapshots { vmid });
         write_own_file(root, &permit, format!("{script}\n{lines}").as_bytes())
             .with_context(|| format!("cannot write {SNAPSHOTS}/{vmid}"))?;

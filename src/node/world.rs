@@ -182,13 +182,8 @@ fn check_guests(root: &Root, vmids: &[u32]) -> Result<Vec<GuestReport>> {
 /// Classifies a guest's disks by whether they may become ready without intervention.
 pub fn disk_state(report: &GuestReport) -> DiskState {
     let start_verdict = report.start_verdict();
-    let reason = || {
-        start_verdict
-            .reasons()
-            .next()
-            .map(crate::report::deferred_starts::reason)
-            .unwrap_or_default()
-    };
+    let reason =
+        || start_verdict.reasons().next().map_or_default(crate::report::deferred_starts::reason);
     if start_verdict.awaits_disks(&report.survey) {
         DiskState::Away(reason())
     } else if start_verdict.may_be_ready_later(&report.survey) {

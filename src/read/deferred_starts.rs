@@ -174,7 +174,7 @@ fn container_of(directory: &str) -> Option<u32> {
 fn startup_order(root: &Root, file: &GuestFile) -> Option<u32> {
     let config = parse_config(file.kind, &file.file, &file.read(root).ok()?);
     let startup = String::from_utf8_lossy(&config.main.last("startup")?.value).into_owned();
-    startup.split(',').find_map(|part| part.strip_prefix("order=").unwrap_or(part).parse().ok())
+    startup.split(',').find_map(|part| part.trim_prefix("order=").parse().ok())
 }
 
 pub fn read_units(root: &Root) -> Result<Units> {

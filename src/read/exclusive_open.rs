@@ -14,7 +14,9 @@ pub fn probe_exclusive_opens(root: &Root, surveys: &mut [Survey]) {
     let found = unseen(root, &Vec::from_iter(ids));
     for survey in surveys {
         for (id, users) in &mut survey.node.mapping_users {
-            if let Some(holders) = found.get(id).filter(|_| is_to_be_asked(users)) {
+            if let Some(holders) = found.get(id)
+                && is_to_be_asked(users)
+            {
                 users.holders = holders.clone();
             }
         }

@@ -27,7 +27,7 @@ impl NodeAddresses {
     pub fn read(root: &Root) -> Self {
         let text = |file: &str| {
             let bytes = read_config(root.path(file)).unwrap_or_default();
-            String::from_utf8_lossy(&bytes).into_owned()
+            String::from_utf8_lossy_owned(bytes)
         };
         Self::of(&Sources {
             this_node: node_name(root).ok(),

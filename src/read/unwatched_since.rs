@@ -14,7 +14,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 /// How long a first sighting stays valid.
-const RECORD_LIFETIME: Duration = Duration::from_secs(15 * 60);
+const RECORD_LIFETIME: Duration = Duration::from_mins(15);
 
 /// The read limit for a record, in bytes. A client may own several thousand locks.
 const MAX_FILE_BYTES: u64 = 4 << 20;

@@ -38,8 +38,7 @@ fn block(run: &JournaledRun, guests: &GuestIdentities, width: Option<usize>) -> 
         Same::Yes | Same::Unknown => format!(" for guest {vmid}"),
     });
     let guest = guest.unwrap_or_default();
-    let undoes =
-        run.undoes.as_ref().map(|undone| format!(", undo of {undone}")).unwrap_or_default();
+    let undoes = run.undoes.as_ref().map_or_default(|undone| format!(", undo of {undone}"));
     let title = format!("{}: {changes}{guest}, {}{undoes}", run.run, dates::shown(run.at));
     let lines = run.changes.iter().map(|change| hanging("  ", &plain(&line(change)), width) + "\n");
     hanging("", &plain(&title), width) + "\n" + &lines.collect::<String>()

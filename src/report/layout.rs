@@ -75,7 +75,8 @@ pub fn columns(indent: &str, rows: &[Vec<String>], width: Option<usize>) -> Stri
             console::pad_str(cell, *width, console::Alignment::Left, None).into_owned() + "  "
         });
         let head = indent.to_owned() + &padded.collect::<String>();
-        hanging(&head, row.get(last).map_or("", String::as_str), width).trim_end().to_owned() + "\n"
+        hanging(&head, row.get(last).map_or_default(String::as_str), width).trim_end().to_owned()
+            + "\n"
     };
     rows.iter().map(line).collect()
 }

@@ -264,7 +264,7 @@ pub fn title_on(guest: &Guest, node: &str) -> String {
 
 /// `VM 516 "xds-dev-516"`, safe for a terminal.
 pub fn name(kind: Kind, vmid: u32, name: Option<&str>) -> String {
-    let name = name.map(|name| format!(" \"{}\"", shown(name))).unwrap_or_default();
+    let name = name.map_or_default(|name| format!(" \"{}\"", shown(name)));
     format!("{} {vmid}{name}", kind.label())
 }
 
@@ -418,7 +418,7 @@ fn problem(groups: &[Vec<&Finding>], index: usize, summary: bool, layout: Layout
     };
     let mut label = label;
     let advice = shared_advice(group);
-    let given = cause.map(|cause| steps(&cause.text)).unwrap_or_default();
+    let given = cause.map_or_default(|cause| steps(&cause.text));
     for step in steps(&advice).into_iter().filter(|step| !given.contains(step)) {
         line(label, &shown(step));
         label = "       ";
@@ -496,7 +496,7 @@ pub fn lines_of_problem(group: &[&Finding]) -> Vec<String> {
 
 /// `scsi0: the image does not exist in its pool (no image rbd/vm-516-disk-0) [image-missing]`
 pub fn sentence(disk: Option<&str>, summary: &str, detail: &str, code: &str) -> String {
-    let place = disk.map(|disk| format!("{disk}: ")).unwrap_or_default();
+    let place = disk.map_or_default(|disk| format!("{disk}: "));
     let seen = if detail.is_empty() { String::new() } else { format!(" ({})", shown(detail)) };
     plain(&format!("{place}{summary}{seen} [{code}]"))
 }

@@ -55,7 +55,7 @@ fn shows_all(root: &Root) -> Result<(), Failure> {
 fn read_file(root: &Root, pid: u32, name: &str) -> Result<Option<String>, Failure> {
     let path = root.path(format!("/proc/{pid}/{name}"));
     match std::fs::read(&path) {
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy_owned(bytes))),
         Err(error) if matches!(error.raw_os_error(), Some(ENOENT | ESRCH)) => Ok(None),
         Err(error) => Err(Failure::path("read", &path, &error)),
     }
@@ -144,7 +144,7 @@ mod tests {
         let (root, pid) = (Root::new("/"), child.id());
         let stat = || read_process_stat(&root, pid).unwrap().unwrap();
         let soon = |is: &dyn Fn() -> bool| {
-            assert!(until(Duration::from_secs(60), Duration::from_millis(10), is));
+            assert!(until(Duration::from_mins(1), Duration::from_millis(10), is));
         };
         soon(&|| stat().is_zombie());
         assert_eq!((stat().parent, stat().has_exited()), (std::process::id(), false));

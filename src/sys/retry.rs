@@ -52,14 +52,14 @@ mod tests {
             tries += 1;
             if tries < 3 { Err(tries) } else { Ok(tries) }
         };
-        assert_eq!(until_ok(Duration::from_secs(60), &mut third), Ok(3));
+        assert_eq!(until_ok(Duration::from_mins(1), &mut third), Ok(3));
         assert_eq!(until_ok(Duration::ZERO, || Err::<(), _>("once")), Err("once"));
         let mut left = 3;
         let mut third = || {
             left -= 1;
             left == 0
         };
-        assert!(until(Duration::from_secs(60), Duration::ZERO, &mut third));
+        assert!(until(Duration::from_mins(1), Duration::ZERO, &mut third));
         assert!(!until(Duration::ZERO, Duration::ZERO, third));
     }
 }

@@ -74,12 +74,12 @@ impl Root {
     /// Resolves an absolute path, such as `/etc/pve/storage.cfg`, against this root.
     pub fn path(&self, absolute: impl AsRef<Path>) -> PathBuf {
         let absolute = absolute.as_ref();
-        self.0.join(absolute.strip_prefix("/").unwrap_or(absolute))
+        self.0.join(absolute.trim_prefix("/"))
     }
 
     /// Returns [`PMXCFS_NOT_MOUNTED`], followed by the cause if it is known.
     pub fn pmxcfs_is_away(&self) -> String {
-        let why = self.why_no_pmxcfs().map(|why| format!(" {why}")).unwrap_or_default();
+        let why = self.why_no_pmxcfs().map_or_default(|why| format!(" {why}"));
         format!("{PMXCFS_NOT_MOUNTED}{why}")
     }
 
@@ -159,8 +159,7 @@ impl Root {
     /// # Errors
     /// The file may exist but could not be read.
     pub fn read_text(&self, absolute: impl AsRef<Path>) -> Result<Option<String>, Failure> {
-        let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        Ok(self.read(absolute)?.map(text))
+        Ok(self.read(absolute)?.map(String::from_utf8_lossy_owned))
     }
 }
 

@@ -10,7 +10,7 @@ pub fn now() -> Duration {
 /// Returns the time since boot, including suspend. It is monotonic and the same for all processes.
 pub fn since_boot() -> Duration {
     let clock = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
-    clock.map(Duration::from).unwrap_or_default()
+    clock.map_or_default(Duration::from)
 }
 
 /// Returns a random delay of up to 500 ms, so that guests started together do not retry in

@@ -35,7 +35,7 @@ impl Programs {
 /// Runs the body of the current test in a new process, in which `rbd` does nothing and succeeds.
 pub fn in_own_process(body: impl FnOnce(&Programs)) {
     let Output { status, stdout, stderr } = output_of_own_process(body);
-    let output = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+    let output = String::from_utf8_lossy_owned([stdout, stderr].concat());
     assert!(status.success() && output.contains("the body has ended"), "{status}: {output}");
 }
 

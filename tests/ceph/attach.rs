@@ -1329,7 +1329,7 @@ fn a_disk_says_whether_its_guest_had_the_number_then() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
     executable(&node.path("/var/lib/vz/snippets/old.sh"), &noting(&node.path("/")));
     let now = std::time::SystemTime::now();
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     let modified = |file: &str, time| {
         std::fs::File::options()
             .write(true)

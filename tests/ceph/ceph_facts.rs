@@ -19,6 +19,7 @@ use rbd_preflight::read::ceph::ffi::Cluster;
 use rbd_preflight::read::ceph::map_options::{read_map_options, read_release};
 use rbd_preflight::read::ceph::mirror::read_mirror_daemons;
 use serde_json::{Value, json};
+use std::assert_matches;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -395,7 +396,7 @@ fn what_is_missing_is_called_by_its_name() {
         ImageReading::PoolMissing,
     ];
     assert_eq!(readings[..5], expected);
-    assert!(matches!(readings[5], ImageReading::Found(_)), "{:?}", readings[5]);
+    assert_matches!(readings[5], ImageReading::Found(_), "{:?}", readings[5]);
 }
 
 #[test]
@@ -415,7 +416,7 @@ fn an_image_whose_parent_is_gone_is_not_called_missing() {
         }
     }
     // The parent itself has a name and no header: broken, not missing.
-    assert!(matches!(read(&lab, &base), ImageReading::Unknown(_)), "{:?}", read(&lab, &base));
+    assert_matches!(read(&lab, &base), ImageReading::Unknown(_), "{:?}", read(&lab, &base));
 }
 
 #[test]
@@ -445,7 +446,7 @@ fn an_image_that_the_user_may_not_read_is_unknown() {
 fn an_object_without_watchers_is_told_from_one_that_could_not_be_asked() {
     let lab = Lab::shared();
     let ask = |connection: &Connection, pool: &str| {
-        read_mirror_daemons(connection, pool, None, Duration::from_secs(60))
+        read_mirror_daemons(connection, pool, None, Duration::from_mins(1))
     };
     let connection = lab.connection("admin");
     // The pool has no mirroring, so there is no such object.
@@ -575,7 +576,7 @@ fn a_map_asks_for_what_was_said() {
     let tenant = Spec { pool: "pool2".into(), namespace: Some("tenant".into()), image: "c".into() };
     lab.rbd(&["create", "--size", "8M", &tenant.to_string()]);
     let (pool, pool2) = (a.pool.clone(), "pool2");
-    let release = read_release(Duration::from_secs(60));
+    let release = read_release(Duration::from_mins(1));
     println!("rbd is {release:?}");
     let steps: [&[&str]; 7] = [
         &[],
@@ -628,7 +629,7 @@ fn a_map_asks_for_what_was_said() {
             let (ours, theirs) =
                 (ClientIdentity::of_map(&map), ClientIdentity::of_mapping(&mapping));
             assert_eq!(ours.told(), theirs.told(), "{step:?} {spec}: {text}");
-            assert!(matches!(ours.takes(&theirs), Sharing::Yes), "{step:?} {spec}: {text}");
+            assert_matches!(ours.takes(&theirs), Sharing::Yes, "{step:?} {spec}: {text}");
             told.push(ours.told());
         }
     }
@@ -646,7 +647,7 @@ fn monitors_alone_are_enough_to_connect() {
     connection.conf = None;
     let image = lab.image("external", &[]);
     let reading = read_cluster(&connection, &[image], HANG);
-    assert!(matches!(known(&reading).1[..], [ImageReading::Found(_)]), "{reading:?}");
+    assert_matches!(known(&reading).1[..], [ImageReading::Found(_)], "{reading:?}");
 }
 
 #[test]
@@ -719,20 +720,17 @@ fn a_stale_lock_is_broken_and_a_live_one_never() {
 
     writer.kill();
     let refused = break_lock(&admin, &image, &owner, LIMIT);
-    assert!(matches!(refused, Err(NotBroken::Watched(_))), "its watch is still there: {refused:?}");
+    assert_matches!(refused, Err(NotBroken::Watched(_)), "its watch is still there: {refused:?}");
     wait_until("the watch ends", HANG, || lock_and_watchers(&lab, &image).1.is_empty());
     assert_eq!(lock_and_watchers(&lab, &image).0, lock, "the lock stays behind");
 
     let other = Locker { cookie: "auto 1".to_owned(), ..owner.clone() };
     assert_eq!(break_lock(&admin, &image, &other, LIMIT), Err(NotBroken::Changed(lock)));
     let poor = break_lock(&lab.connection("poor"), &image, &owner, LIMIT);
-    assert!(matches!(&poor, Err(NotBroken::MayNotBlocklist(f)) if f.errno == Some(13)), "{poor:?}");
+    assert_matches!(&poor, Err(NotBroken::MayNotBlocklist(f)) if f.errno == Some(13));
     lab.ceph(&["config", "set", "client", "rbd_blocklist_expire_seconds", "30"]);
     let trapped = break_lock(&admin, &image, &owner, LIMIT);
-    assert!(
-        matches!(&trapped, Err(NotBroken::BlocklistExpiry(f)) if f.errno == Some(22)),
-        "{trapped:?}"
-    );
+    assert_matches!(&trapped, Err(NotBroken::BlocklistExpiry(f)) if f.errno == Some(22));
     lab.ceph(&["config", "rm", "client", "rbd_blocklist_expire_seconds"]);
 
     assert_eq!(break_lock(&lab.connection("vms"), &image, &owner, LIMIT), Ok(()));
@@ -741,7 +739,7 @@ fn a_stale_lock_is_broken_and_a_live_one_never() {
     let blocklist = known(&read_all(&lab, &[]).0.blocklist);
     assert!(blocklist.iter().any(|entry| entry.address == owner.address), "{blocklist:?}");
     let again = break_lock(&admin, &image, &owner, LIMIT);
-    assert!(matches!(again, Err(NotBroken::Changed(_))), "{again:?}");
+    assert_matches!(again, Err(NotBroken::Changed(_)));
 }
 
 #[test]
@@ -807,7 +805,7 @@ fn a_cluster_that_stands_still_is_unknown_within_the_deadline() {
         address: "127.0.0.1:0/1".to_owned(),
     };
     let broken = break_lock(&admin, &image, &owner, deadline);
-    assert!(matches!(&broken, Err(NotBroken::Failed(f)) if f.errno == Some(110)), "{broken:?}");
+    assert_matches!(&broken, Err(NotBroken::Failed(f)) if f.errno == Some(110));
     // The process exits while librbd is still waiting.
     facts_process(&lab, "0", &[&image.to_string()]);
 
@@ -854,7 +852,7 @@ fn an_image_that_does_not_answer_keeps_no_other_waiting() {
     let reading = read_cluster(&lab.connection("admin"), &specs, deadline);
     let (_, images) = known(&reading);
     let (last, silent) = images.split_last().unwrap();
-    assert!(matches!(last, ImageReading::Found(_)), "{last:?}");
+    assert_matches!(last, ImageReading::Found(_));
     for image in silent {
         let ImageReading::Unknown(failure) = image else { panic!("{image:?}") };
         // Images that were still queued were never requested.

@@ -56,7 +56,7 @@ fn monitors(node: &Node, list: Option<&str>) {
     assert!(conf.contains(&line), "{conf}");
     node.write(
         CONF,
-        &conf.replace(&line, &list.map(|list| format!("mon_host = {list}")).unwrap_or_default()),
+        &conf.replace(&line, &list.map_or_default(|list| format!("mon_host = {list}"))),
     );
 }
 

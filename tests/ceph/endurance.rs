@@ -13,9 +13,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// How long anything may take on a machine that is slow and busy.
-const SOON: Duration = Duration::from_secs(300);
+const SOON: Duration = Duration::from_mins(5);
 /// How often a long run samples the watcher's resource usage.
-const EACH: Duration = Duration::from_secs(60);
+const EACH: Duration = Duration::from_mins(1);
 /// Makes glibc overwrite freed memory at once, so that a use after free cannot work by luck.
 const OVERWRITE: (&str, &str) =
     ("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0:glibc.malloc.perturb=90");
@@ -154,7 +154,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let listed = self.lab().limited("ceph", &["osd", "blocklist", "ls"]).output();
-            let blocklist = listed.map(|listed| listed.stdout).unwrap_or_default();
+            let blocklist = listed.map_or_default(|listed| listed.stdout);
             println!("the blocklist:\n{}", String::from_utf8_lossy(&blocklist));
         }
     }

@@ -11,6 +11,7 @@ use crate::watch::Watcher;
 use rbd_preflight::change::break_stale_lock::break_stale_lock;
 use rbd_preflight::read::ceph::watches::{Search, Watches, read_watches};
 use serde_json::Value;
+use std::assert_matches;
 use std::process::Command;
 use std::time::Duration;
 
@@ -186,7 +187,7 @@ fn an_owner_is_not_taken_for_dead_if_the_pools_cannot_be_listed() {
     let test = "an_owner_is_not_taken_for_dead_if_the_pools_cannot_be_listed";
     if is_process_with_failing(test, "rados_pool_list", -libc::EIO) {
         let unread = search_new_image(true).unread;
-        assert!(matches!(&unread[..], [it] if it.what == "list the cluster's pools"), "{unread:?}");
+        assert_matches!(&unread[..], [it] if it.what == "list the cluster's pools", "{unread:?}");
     }
 }
 
@@ -196,7 +197,7 @@ fn an_owner_is_not_taken_for_dead_if_a_lock_has_an_unknown_format() {
     // The call succeeds with an answer of no bytes.
     if is_process_with_failing(test, "rados_exec:get_info", 0) {
         let unread = search_new_image(false).unread;
-        assert!(matches!(&unread[..], [it] if it.message == "answer not understood"), "{unread:?}");
+        assert_matches!(&unread[..], [it] if it.message == "answer not understood", "{unread:?}");
     }
 }
 

@@ -281,7 +281,7 @@ fn kill_while_it_breaks(node: &Node, case: &Case, after: Duration) {
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let journal = node.path("/var/lib/rbd-preflight/journal.jsonl");
     let intent = format!("\"guest\":{}", case.vmid);
-    let until = Instant::now() + Duration::from_secs(120);
+    let until = Instant::now() + Duration::from_mins(2);
     while !std::fs::read_to_string(&journal).is_ok_and(|text| text.contains(&intent)) {
         assert!(Instant::now() < until, "{} is not about to break its lock", case.vmid);
         std::thread::sleep(Duration::from_millis(1));

@@ -697,7 +697,7 @@ fn root_is_told_when_guests_wait_and_again_when_they_run() {
     // Pretend that guests have been waiting since the machine booted, some minutes ago.
     let ledger = Ledger { waiting_since: Some(Duration::ZERO), ..Ledger::default() };
     write_ledger(&Root::new(boot.node.path("/")), &ledger).unwrap();
-    std::thread::sleep(Duration::from_secs(300).saturating_sub(since_boot()));
+    std::thread::sleep(Duration::from_mins(5).saturating_sub(since_boot()));
     boot.defer(&[vmid]);
     boot.wait_for("the first mail", |boot| boot.mails().contains("pve1: 1 guest waits for Ceph"));
     boot.recover(&[vmid]);

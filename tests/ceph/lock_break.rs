@@ -10,6 +10,7 @@ use rbd_preflight::facts::pve::connection::Connection;
 use rbd_preflight::rbd::action::{Action, Change};
 use rbd_preflight::rbd::lock::{Locker, Watcher};
 use rbd_preflight::rbd::spec::Spec;
+use std::assert_matches;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -96,7 +97,7 @@ fn an_owner_that_still_answers_is_asked_for_the_lock_and_not_fenced() {
     let readers = vec![locked.watch.clone()];
     // The owner may take the lock back at once, so the release may fail.
     let result = locked.break_lock(&locked.lab.connection("admin"), None, readers, HANG);
-    assert!(matches!(result, Ok(()) | Err(NotBroken::Failed(_))), "{result:?}");
+    assert_matches!(result, Ok(()) | Err(NotBroken::Failed(_)));
     assert!(!locked.is_owner_on_blocklist());
 }
 
@@ -108,7 +109,7 @@ fn an_owner_is_not_fenced_because_another_client_has_died() {
     let lost = watchers.into_iter().find(|watch| *watch != locked.watch);
     let readers = vec![locked.watch.clone()];
     let result = locked.break_lock(&locked.lab.connection("admin"), lost, readers, HANG);
-    assert!(matches!(result, Err(NotBroken::Watched(_))), "{result:?}");
+    assert_matches!(result, Err(NotBroken::Watched(_)));
     locked.assert_owner_is_not_fenced();
 }
 
@@ -118,7 +119,7 @@ fn a_lock_is_not_broken_under_a_client_that_has_just_opened_the_image() {
     let _other = IdleClient::start(&locked.lab, &locked.image);
     let lost = Some(locked.watch.clone());
     let result = locked.break_lock(&locked.lab.connection("admin"), lost, Vec::new(), HANG);
-    assert!(matches!(result, Err(NotBroken::Watched(_))), "{result:?}");
+    assert_matches!(result, Err(NotBroken::Watched(_)));
     locked.assert_owner_is_not_fenced();
 }
 
@@ -127,7 +128,7 @@ fn a_lock_whose_owner_could_not_be_fenced_is_not_called_broken() {
     let locked = LockedImage::new();
     let lost = Some(locked.watch.clone());
     let result = locked.break_lock(&locked.lab.connection("poor"), lost, Vec::new(), HANG);
-    assert!(matches!(result, Err(NotBroken::MayNotBlocklist(_))), "{result:?}");
+    assert_matches!(result, Err(NotBroken::MayNotBlocklist(_)));
 }
 
 /// A break that began this late could take effect after the hook has let the guest start.

@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// The manager does not start its tasks right away, and the machine may be busy.
-const LONG: Duration = Duration::from_secs(240);
+const LONG: Duration = Duration::from_mins(4);
 
 /// Returns the addresses of the image's watchers.
 fn watchers(node: &Node, spec: &str) -> Vec<String> {

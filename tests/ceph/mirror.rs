@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Mirroring is slow, and the machine may be busy. On an idle machine the whole test takes 11 s.
-const LONG: Duration = Duration::from_secs(240);
+const LONG: Duration = Duration::from_mins(4);
 /// One guest with snapshot-based mirroring and one with journal-based mirroring. Both use librbd,
 /// because krbd does not support journaling.
 const IMAGES: [(u32, &str, &str); 2] =

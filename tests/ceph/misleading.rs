@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// Only guards against a hang.
-const LONG: Duration = Duration::from_secs(300);
+const LONG: Duration = Duration::from_mins(5);
 
 fn vm_on(lab: Lab) -> (Node, u32) {
     let (node, vmid) = (Node::on(lab), new_vmid());

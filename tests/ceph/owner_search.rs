@@ -16,6 +16,7 @@ use rbd_preflight::read::owner_search::add_lock_owners;
 use rbd_preflight::read::pve::storage;
 use rbd_preflight::sys::root::Root;
 use serde_json::{Value, json};
+use std::assert_matches;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -241,7 +242,7 @@ fn an_owner_is_found_on_an_image_whose_list_of_locks_is_too_long_to_read() {
         cluster.open_ioctx('rbd').lock_exclusive(sys.argv[2], 'rbd_lock', 'x' * 2**20)";
     succeed(Command::new("/usr/bin/python3").args(["-c", script, &lab.conf(), &header]));
     let found = found_by(&lab, &search);
-    assert!(matches!(&found.images[..], [(_, watchers)] if watchers.len() == 1), "{found:?}");
+    assert_matches!(&found.images[..], [(_, watchers)] if watchers.len() == 1, "{found:?}");
 }
 
 /// A client that comes back writes a cookie to its lock. It is often the same one, and the header's

@@ -236,7 +236,7 @@ fn no_osd_is_blamed_while_the_network_between_them_is_down() {
     run("ceph config set mon mon_pg_stuck_threshold 5");
     run("ip route add blackhole 127.0.0.2/32 table local");
     let mut told = String::new();
-    wait_until("the groups are reported as peering", Duration::from_secs(240), || {
+    wait_until("the groups are reported as peering", Duration::from_mins(4), || {
         told = check().stdout;
         assert!(!told.to_lowercase().contains("restart it") && !told.contains("ok-to-"), "{told}");
         told.contains("current state peering") && told.contains("[osds-silent]")

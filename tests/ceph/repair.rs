@@ -435,7 +435,7 @@ fn a_guest_with_everything() {
         ]
     );
     for disk in report["disks"].as_array().unwrap() {
-        let namespace = disk["namespace"].as_str().map(|n| format!("{n}/")).unwrap_or_default();
+        let namespace = disk["namespace"].as_str().map_or_default(|n| format!("{n}/"));
         let spec = format!(
             "{}/{namespace}{}",
             disk["pool"].as_str().unwrap(),

@@ -15,7 +15,7 @@ const JOURNALING: &str = "layering,exclusive-lock,journaling";
 const SETTINGS: &str = "mode: report\non_error: block\ndeadline: 600\nwatcher_grace: 600\n\
     connect_timeout: 300\ncheck_deadline: 600\n";
 /// Far more than the hook's 5 s, so that a busy machine does not fail the test.
-const IN_TIME: Duration = Duration::from_secs(60);
+const IN_TIME: Duration = Duration::from_mins(1);
 /// What the hook says if the machine was too busy for its one check.
 const TOO_SLOW: [&str; 2] = ["the check ran out of time", "unless Ceph had answered"];
 
@@ -52,7 +52,7 @@ fn goes_on(hook: Command) -> String {
 /// Returns the messages of a start for which the machine was fast enough to finish the check.
 pub fn forecast(hook: impl Fn() -> Command) -> String {
     let mut said = String::new();
-    wait_until("a check that ends in time", Duration::from_secs(300), || {
+    wait_until("a check that ends in time", Duration::from_mins(5), || {
         said = goes_on(hook());
         !TOO_SLOW.iter().any(|words| said.contains(words))
     });
@@ -82,7 +82,7 @@ fn the_hook_says_what_it_would_have_done_and_changes_nothing() {
     let writer = lab.writer(&written.image);
     lab.writer(&locked.image).kill();
     let is_stale = || lab.rbd_json(&["status", &locked.image])["watchers"] == json!([]);
-    wait_until("the dead client's watch is dropped", Duration::from_secs(120), is_stale);
+    wait_until("the dead client's watch is dropped", Duration::from_mins(2), is_stale);
     let everything = || {
         let images = [&healthy, &written, &journaled, &locked].map(|vm| state(lab, &vm.image));
         let (pool, blocklist) = (lab.rbd(&["ls", "rbd"]), lab.ceph(&["osd", "blocklist", "ls"]));
@@ -122,7 +122,7 @@ fn the_hook_says_what_it_would_have_done_and_changes_nothing() {
 
     lab.ceph(&["osd", "pause"]);
     let mut said = String::new();
-    wait_until("the pause is named", Duration::from_secs(300), || {
+    wait_until("the pause is named", Duration::from_mins(5), || {
         said = goes_on(hook(&node, healthy.vmid, "pre-start"));
         said.contains("cluster-paused")
     });
@@ -157,7 +157,7 @@ fn at_boot_nothing_is_deferred_repaired_or_waited_for() {
     let (away, journaled) = (vm(&node, "away", None), vm(&node, "ceph-krbd", Some(JOURNALING)));
     let _service = ServiceLock::take(&Root::new(node.path("/"))).unwrap().unwrap();
     let mut said = String::new();
-    wait_until("a check that ends in time", Duration::from_secs(300), || {
+    wait_until("a check that ends in time", Duration::from_mins(5), || {
         said = goes_on(node.hook_in_task(away.vmid, "startall", None));
         !said.contains(TOO_SLOW[0])
     });
@@ -461,7 +461,7 @@ pub fn listed_after(node: &Node, phase: &str, vmids: &[u32]) -> String {
 
 fn listed_by(list: &str, node: &Node, phase: &str, vmids: &[u32]) -> String {
     let mut listed = String::new();
-    wait_until("checks that end in time", Duration::from_secs(300), || {
+    wait_until("checks that end in time", Duration::from_mins(5), || {
         let tool = node.command([]);
         let mut week = Command::new("unshare");
         week.args(["--mount", "sh", "-euc", WITH_JOURNALD]).arg(tool.get_program());

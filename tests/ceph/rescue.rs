@@ -149,7 +149,7 @@ impl Guest {
     /// Returns the number of the last flushed record on each disk.
     fn flushed(&self) -> Vec<u32> {
         let log = self.log();
-        let whole = log.rsplit_once('\n').map_or("", |(whole, _)| whole);
+        let whole = log.rsplit_once('\n').map_or_default(|(whole, _)| whole);
         let last = |disk: usize| {
             let start = format!("disk {disk} ");
             whole

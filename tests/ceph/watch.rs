@@ -119,7 +119,7 @@ impl Watcher {
     /// Returns the events reported so far.
     pub fn events(&self) -> Vec<Value> {
         let text = std::fs::read_to_string(&self.out).unwrap();
-        let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
+        let whole = text.rsplit_once('\n').map_or_default(|(whole, _)| whole);
         whole.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
@@ -410,7 +410,7 @@ fn each_of_five_pauses_in_an_hour_is_mailed() {
         wait_until(&format!("mail {fence}"), HANG, || mails.begun().len() >= fence);
         assert_eq!(guest.rescue().code, 0);
         watcher.tells("guest-paused", fence * 2);
-        std::thread::sleep((Duration::from_secs(600) / SPEED).saturating_sub(begun.elapsed()));
+        std::thread::sleep((Duration::from_mins(10) / SPEED).saturating_sub(begun.elapsed()));
     }
     let subject = format!("guest is paused after an I/O error (guest {})", guest.vmid);
     assert_eq!(mails.begun(), vec![subject.clone(); 5]);
@@ -448,7 +448,7 @@ fn a_pause_that_ends_by_itself_within_a_minute_is_not_mailed() {
 
 /// Returns the mails about a pause, or `None` if it lasted a minute on a mail clock of this speed.
 fn mails_about_a_short_pause(speed: u32) -> Option<Vec<String>> {
-    let minute = Duration::from_secs(60) / speed;
+    let minute = Duration::from_mins(1) / speed;
     let guest = Guest::start_on_own_cluster();
     guest.node.write("/dev/kmsg", "");
     let mails = Mailbox::of(&guest.node);

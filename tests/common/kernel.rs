@@ -19,7 +19,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// The default timeout for a command on a node.
-const LIMIT: Duration = Duration::from_secs(300);
+const LIMIT: Duration = Duration::from_mins(5);
 /// The image of the writer that must outlive every test.
 const WITNESS: &str = "pool2/witness";
 /// The script that stands in for a running guest, or for any process that has a device open.

@@ -29,7 +29,7 @@ pub fn process_number() -> u32 {
 /// How long a test waits before it takes something for hung. This says nothing about speed, which
 /// `tests/scripts/bench` measures. To show that a run does not wait for something, make that wait
 /// longer than this, as [`node::PATIENT`] does.
-pub const HANG: Duration = Duration::from_secs(180);
+pub const HANG: Duration = Duration::from_mins(3);
 
 /// A name that no other test and no other run uses.
 pub fn unique(what: &str) -> String {

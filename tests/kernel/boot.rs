@@ -71,7 +71,7 @@ fn start_after_a_power_cut(
         begun = Instant::now();
         let start =
             node.spawn(&format!("bash -c 'exec -a \"$0\" bash /run/lab-path/start' '{starter}'"));
-        wait_until("the hook has ended", Duration::from_secs(300), || {
+        wait_until("the hook has ended", Duration::from_mins(5), || {
             node.run("test -s /run/lab-path/code").code == 0
         });
         std::thread::sleep(late.saturating_sub(begun.elapsed()));

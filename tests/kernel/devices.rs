@@ -29,7 +29,7 @@ fn a_disk_of_librbd_that_this_node_has_mounted() {
         node.must("echo still mine >/mnt/rescue/file && sync && umount /mnt/rescue");
         // The device is no longer open, and QEMU does not use it. The hook leaves a very recent
         // mapping for a later run.
-        wait_until("the guest may start, and the device is gone", Duration::from_secs(60), || {
+        wait_until("the guest may start, and the device is gone", Duration::from_mins(1), || {
             node.hook(vmid).code == 0 && node.mapped().is_empty()
         });
     });
@@ -51,12 +51,12 @@ fn a_leftover_whose_fence_has_expired() {
         kernel.ceph(&["osd", "blocklist", "add", &dead, "8"]);
         // Another client holds the second disk's lock for a while.
         let other = kernel.live_writer(&disks[1]);
-        wait_until("the entry has expired", Duration::from_secs(60), || {
+        wait_until("the entry has expired", Duration::from_mins(1), || {
             !kernel.blocklisted().contains(&dead)
         });
         kernel.is_dead(&kernel.lock_owner(&disks[1]).unwrap());
         drop(other);
-        wait_until("nobody watches the images", Duration::from_secs(60), || {
+        wait_until("nobody watches the images", Duration::from_mins(1), || {
             disks.iter().all(|disk| kernel.watchers(disk).is_empty())
         });
         let write = |disk, word: &str| {

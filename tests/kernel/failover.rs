@@ -8,7 +8,7 @@ use crate::common::wait_until;
 use std::time::{Duration, Instant};
 
 /// The timeout for an emulated guest in an emulated node.
-const SOON: Duration = Duration::from_secs(240);
+const SOON: Duration = Duration::from_mins(4);
 
 /// Starts QEMU on a krbd and a librbd disk, and waits until the guest has written to both.
 fn run_qemu(node: KernelNode, vmid: u32, disks: &[Disk]) {

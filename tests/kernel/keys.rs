@@ -126,10 +126,10 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
         kernel.restart_monitor();
         std::thread::sleep(Duration::from_secs(2 * TICKETS + 5));
         kernel.without_the_osd(|| ());
-        wait_until("the guest with the old key writes on", Duration::from_secs(60), || {
+        wait_until("the guest with the old key writes on", Duration::from_mins(1), || {
             node.writes(*renewed)
         });
-        wait_until("the key that was changed in place does harm", Duration::from_secs(60), || {
+        wait_until("the key that was changed in place does harm", Duration::from_mins(1), || {
             !node.writes(*victim) && !node.writes(*victim)
         });
         say(&node.preflight("keys").stdout);
@@ -147,7 +147,7 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
         assert!(options.contains("name=pve-krbd-keys,"), "{options}");
         // If a key was already changed in place, importing the old one recovers the guest.
         import("true");
-        wait_until("the old key is back", Duration::from_secs(120), || node.writes(*victim));
+        wait_until("the old key is back", Duration::from_mins(2), || node.writes(*victim));
         // Until now, the other guest's disk was unreadable, so it was unknown whether that guest
         // uses this key.
         let told = node.preflight("keys").stdout;

@@ -86,7 +86,7 @@ fn a_power_cut_of_everything() {
         for (start, (vmid, disks)) in starts.into_iter().zip(&guests) {
             let ran = start.join().unwrap();
             assert_said(&ran, 0, &["continuing with the start"]);
-            assert!(ran.took < Duration::from_secs(120), "guest {vmid}: {ran:#?}");
+            assert!(ran.took < Duration::from_mins(2), "guest {vmid}: {ran:#?}");
             if disks[0].storage.id == KRBD.id {
                 assert_said(&ran, 0, &["1 mapped"]);
                 node.assert_ready(disks);
@@ -166,12 +166,12 @@ fn two_hitches_of_the_network_and_a_look_in_each() {
         node.put("/etc/rbd-preflight/config.yaml", "connect_timeout: 60\nwatcher_grace: 1\n");
         for hitch in 1..=2 {
             let report = other.without_ceph(|| {
-                wait_until("the watch has run out", Duration::from_secs(120), || !is_watched());
+                wait_until("the watch has run out", Duration::from_mins(2), || !is_watched());
                 node.check(vmid)
             });
             let remedy = finding(&report, "lock-stale")["remedy"].to_string();
             assert!(remedy.contains("after a second check"), "hitch {hitch}: {remedy}");
-            wait_until("the node watches again", Duration::from_secs(120), is_watched);
+            wait_until("the node watches again", Duration::from_mins(2), is_watched);
             assert!(other.writes(writer), "hitch {hitch}");
         }
         assert_said(&node.hook(vmid), 4, &["in-use-elsewhere", "pve2"]);
@@ -198,7 +198,7 @@ fn a_lock_that_this_nodes_living_client_could_not_give_back() {
         node.must("udevadm settle");
         let (_, said) = node.hear(|| kernel.without_the_osd(|| node.run(&disks[0].rbd("unmap"))));
         assert!(said.contains("failed to unlock header: -110"), "{said}");
-        wait_until("the watch has run out", Duration::from_secs(120), || {
+        wait_until("the watch has run out", Duration::from_mins(2), || {
             kernel.watchers(&disks[0]).is_empty()
         });
         assert_eq!(

@@ -262,7 +262,7 @@ fn a_container_that_starts_again_keeps_its_volumes() {
             start.trim()
         ));
         // The hook ends within five seconds, which may be too short for an unmap on a busy machine.
-        wait_until("what is left over is unmapped", Duration::from_secs(60), || {
+        wait_until("what is left over is unmapped", Duration::from_mins(1), || {
             assert_eq!(post_stop().code, 0);
             node.mapped().is_empty()
         });

@@ -93,7 +93,7 @@ fn ended_by(kernel: &Kernel, signal: &str) -> (u32, Vec<Disk>) {
     let hook = node.spawn(&format!(
         "{WITH_STAND_IN} rbd-preflight hook {vmid} pre-start & echo $! >/run/lab-hook; wait $!"
     ));
-    wait_until("the first disk is mapped", Duration::from_secs(60), || node.mapped().len() == 1);
+    wait_until("the first disk is mapped", Duration::from_mins(1), || node.mapped().len() == 1);
     node.must(&format!("kill -{signal} $(cat /run/lab-hook)"));
     let ran = hook.join().unwrap();
     assert!(ran.code > 128, "{ran:#?}");

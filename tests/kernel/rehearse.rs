@@ -58,8 +58,7 @@ fn on_two(report: &Value, vmid: u32) -> String {
         guests.iter().find(|guest| guest["vmid"] == vmid).unwrap_or_else(|| panic!("{report:#}"));
     let on = guest["on"].as_array().unwrap();
     let cell = on.iter().find(|cell| cell["node"] == "pve2").unwrap();
-    let reason =
-        cell["reasons"][0]["code"].as_str().map(|code| format!(" {code}")).unwrap_or_default();
+    let reason = cell["reasons"][0]["code"].as_str().map_or_default(|code| format!(" {code}"));
     format!("{}{reason}", cell["verdict"].as_str().unwrap())
 }
 

@@ -17,7 +17,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The timeout for an emulated guest in an emulated node.
-const SOON: Duration = Duration::from_secs(240);
+const SOON: Duration = Duration::from_mins(4);
 
 pub struct Guest<'a> {
     pub kernel: &'a Kernel,
@@ -81,7 +81,7 @@ impl<'a> Guest<'a> {
     fn flushed(&self) -> Vec<u32> {
         let log = self.log();
         // The guest may be in the middle of a line.
-        let whole = log.rsplit_once('\n').map_or("", |(whole, _)| whole);
+        let whole = log.rsplit_once('\n').map_or_default(|(whole, _)| whole);
         let last = |disk: usize| {
             let start = format!("disk {disk} ");
             let line = whole.lines().rfind(|line| line.starts_with(&start));

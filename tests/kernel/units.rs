@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 const WATCH: &str = "rbd-preflight-watch.service";
-const SOON: Duration = Duration::from_secs(240);
+const SOON: Duration = Duration::from_mins(4);
 
 /// Makes systemd the node's PID 1 and installs the units where the package puts them. The test must
 /// crash the node at the end.

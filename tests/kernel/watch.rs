@@ -14,7 +14,7 @@ const TOLD: &str = "/run/lab-holder.watch";
 
 /// The timeout for events that are normally reported within a minute. An emulated kernel on a busy
 /// machine takes longer.
-const SOON: Duration = Duration::from_secs(240);
+const SOON: Duration = Duration::from_mins(4);
 
 /// Starts the watcher as its unit does, and waits for its first check.
 fn watch(node: &KernelNode) {
@@ -30,7 +30,7 @@ fn watch(node: &KernelNode) {
 
 fn told(node: &KernelNode) -> Vec<Value> {
     let text = node.must(&format!("cat {TOLD}"));
-    let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
+    let whole = text.rsplit_once('\n').map_or_default(|(whole, _)| whole);
     whole
         .lines()
         .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {text}")))

@@ -214,7 +214,7 @@ fn leaves(tree: &str, before: &str, into: &mut Vec<String>) {
         }
         match part.trim().split_once('{') {
             Some((head, rest)) => {
-                leaves(rest.strip_suffix('}').unwrap_or(rest), &format!("{before}{head}"), into);
+                leaves(rest.trim_suffix('}'), &format!("{before}{head}"), into);
             }
             None => into.push(format!("{before}{}", part.trim())),
         }

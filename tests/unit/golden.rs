@@ -84,7 +84,9 @@ fn seen(case: &Case, base: &Value) -> (String, Vec<Finding>) {
     let (report, policy) = report(case, base);
     let changes = plan(&report.findings, &policy);
     let mut text = text::guest(&report, Detail::Full, None);
-    if let Some(next) = text::next_step(&report).filter(|_| case.when == When::Check) {
+    if let Some(next) = text::next_step(&report)
+        && case.when == When::Check
+    {
         text.push_str(&format!("\n{next}\n"));
     }
     if !changes.is_empty() {

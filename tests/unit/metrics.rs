@@ -28,7 +28,7 @@ fn printed(text: &str) -> Metrics {
     let label = Regex::new(r#"(\w+)="(?:[^"\\]|\\.)*""#).unwrap();
     let mut metrics = Metrics::new();
     for found in sample.captures_iter(text) {
-        let labels = found.get(2).map_or("", |labels| labels.as_str());
+        let labels = found.get(2).map_or_default(|labels| labels.as_str());
         let labels = label.captures_iter(labels).map(|name| name[1].to_owned());
         metrics.entry(found[1].to_owned()).or_default().extend(labels);
     }

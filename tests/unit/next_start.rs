@@ -9,6 +9,7 @@ use rbd_preflight::plan::order::plan;
 use rbd_preflight::rbd::action::{Action, Change};
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::trigger::Trigger;
+use std::assert_matches;
 
 fn after_stop(name: &str) -> (Survey, Policy) {
     let case = cases().into_iter().find(|case| case.name == name).unwrap();
@@ -26,7 +27,7 @@ fn updated(mut needed: NeededChanges, survey: &Survey, policy: &Policy) -> Neede
 fn noshare_is_all_that_the_incident_needs_even_if_ceph_does_not_answer_again() {
     let (mut survey, policy) = after_stop("not-mapped-after-a-stop");
     let mut needed = updated(NeededChanges::default(), &survey, &policy);
-    assert!(matches!(needed.changes[..], [Action { change: Change::AddNoshare { .. }, .. }]));
+    assert_matches!(needed.changes[..], [Action { change: Change::AddNoshare { .. }, .. }]);
     assert!(!needed.are_done());
     needed.changes.clear();
     survey.clusters[0] = Reading::Unknown(Failure::late("connect"));

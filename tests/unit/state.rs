@@ -318,7 +318,7 @@ impl Context {
             Self::AfterStop => Trigger::AfterStop,
             Self::Start => Trigger::Start { reset: false },
             Self::LastTry => Trigger::Start { reset: true },
-            Self::AtBoot => Trigger::AtBoot { rebuilds: std::time::Duration::from_secs(60) },
+            Self::AtBoot => Trigger::AtBoot { rebuilds: std::time::Duration::from_mins(1) },
         })
     }
 }

@@ -36,7 +36,7 @@ impl Clock for FrozenGuest<'_> {
 
     fn sleep(&self, time: Duration) {
         // Nothing changes here, so one more check is enough.
-        self.now.set(self.now() + time.max(Duration::from_secs(600)));
+        self.now.set(self.now() + time.max(Duration::from_mins(10)));
     }
 }
 

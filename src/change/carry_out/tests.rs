@@ -22,6 +22,7 @@ use crate::testing::own_process::{in_own_process, output_of_own_process};
 use crate::testing::{HANG, failing_connection, make_unreadable, put, wait_until};
 use anyhow::anyhow;
 use nix::sys::signal::{Signal, raise};
+use std::assert_matches;
 use std::os::unix::process::ExitStatusExt as _;
 use std::sync::Mutex;
 
@@ -115,10 +116,7 @@ impl Run {
     #[track_caller]
     fn assert_withholds(&self, change: Change, words: &str) {
         let result = self.make(change).result;
-        assert!(
-            matches!(&result, ActionResult::Withheld { why } if why.contains(words)),
-            "{result:?}"
-        );
+        assert_matches!(&result, ActionResult::Withheld { why } if why.contains(words));
         assert_eq!(*self.commands.lock().unwrap(), []);
     }
 }
@@ -155,7 +153,7 @@ fn only_a_start_may_take_the_images_lock_from_a_rebuild() {
     let rebuild = action("a", Change::RebuildObjectMap { snapshot: None });
     let holder = LockHolder { pid: 1, vmid: Some(600) };
     let _rebuild = RunLock::acquire_all(&run.root, lock_names(&rebuild), holder, HANG).unwrap();
-    assert!(matches!(run.lock(&[action("a", MAP)]), Err(ActionResult::Busy { .. })));
+    assert_matches!(run.lock(&[action("a", MAP)]).err(), Some(ActionResult::Busy { .. }));
 }
 
 #[test]
@@ -277,7 +275,7 @@ fn no_object_map_is_flagged_by_a_run_that_is_about_to_exit() {
 fn a_change_that_has_not_reached_ceph_is_not_called_done() {
     for change in [FLAG, break_lock(), add_noshare()] {
         let report = Run::new().make(change);
-        assert!(matches!(report.result, ActionResult::Failed { .. }), "{report:?}");
+        assert_matches!(report.result, ActionResult::Failed { .. }, "{report:?}");
     }
 }
 
@@ -313,5 +311,5 @@ fn no_other_run_gets_an_image_whose_lock_may_still_be_broken() {
     let conf = failing_connection(&run.root).conf.unwrap();
     nix::unistd::mkfifo(conf.as_str(), nix::sys::stat::Mode::S_IRWXU).unwrap();
     assert!(!run.make(break_lock()).done());
-    assert!(matches!(run.lock(&[action("a", MAP)]), Err(ActionResult::Busy { .. })));
+    assert_matches!(run.lock(&[action("a", MAP)]).err(), Some(ActionResult::Busy { .. }));
 }

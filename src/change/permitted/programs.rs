@@ -224,7 +224,7 @@ fn snippet_script(folders: &[String], files: &[SnippetFile]) -> String {
     script.push_str(&format!("program {}\n", folders.join(" ")));
     for SnippetFile { path, writes, mount_point } in files {
         let word = if *writes { "write" } else { "ask" };
-        let point = mount_point.as_ref().map(quoted).unwrap_or_default();
+        let point = mount_point.as_ref().map_or_default(quoted);
         script.push_str(&format!("file {word} {} {point}\n", quoted(path)));
     }
     script

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Proxmox VE waits 10 s for a config lock, and its tools take about a second to start.
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_LIMIT: Duration = Duration::from_mins(1);
 
 /// One step; each leaves the guest with its own hookscript or with ours, never with none.
 #[derive(Debug, Clone, PartialEq, Eq)]

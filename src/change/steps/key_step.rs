@@ -62,7 +62,7 @@ impl KeyStep {
     pub fn describe(&self) -> String {
         match self {
             Self::CreateUser { user, caps, key_type, .. } => {
-                let osd = caps.0.get("osd").map_or("", String::as_str);
+                let osd = caps.0.get("osd").map_or_default(String::as_str);
                 let of_type =
                     key_type.iter().map(|name| format!(" of type {name}")).collect::<String>();
                 format!("create the user client.{user} with a new key{of_type} (osd '{osd}')")
@@ -98,7 +98,7 @@ impl KeyStep {
             Self::AddKey { user, file, kept, from, .. } => {
                 let file = quoted(file);
                 let copy = |kept| format!("cp --backup=numbered {file} {} && ", quoted(kept));
-                let keep = kept.as_ref().map(copy).unwrap_or_default();
+                let keep = kept.as_ref().map_or_default(copy);
                 let print = match from {
                     Some(from) => format!("cat {}", quoted(from)),
                     None => {
@@ -115,7 +115,7 @@ impl KeyStep {
                 format!("printf {format} {user} {} >>{}", quoted(keyring), quoted(conf))
             }
             Self::MoveCopy { .. } | Self::UseUser { .. } => {
-                self.mv().or_else(|| self.pvesm()).map(|it| it.display()).unwrap_or_default()
+                self.mv().or_else(|| self.pvesm()).map_or_default(|it| it.display())
             }
         }
     }
@@ -146,6 +146,7 @@ pub fn creation(user: &str, caps: &Caps, key_type: Option<&str>) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
 
     /// As versions wrote them that put the key into two files.
     #[test]
@@ -154,7 +155,7 @@ mod tests {
         let read = |step: &str| serde_json::from_str::<KeyStep>(step).unwrap();
         let create =
             r#"{"caps":{"mon":"profile rbd"},"change":"create-user","storage":"s","user":"pve-s"}"#;
-        assert!(matches!(read(create), KeyStep::CreateUser { key_type: None, .. }));
+        assert_matches!(read(create), KeyStep::CreateUser { key_type: None, .. });
         let add = r#"{"change":"add-key","file":"/etc/pve/priv/k","storage":"s","user":"pve-s"}"#;
         assert_eq!(
             read(add),

@@ -140,10 +140,8 @@ fn tell_start(report: &GuestReport, policy: &Policy, took: Duration) {
     }
     let has_unrepaired = others.iter().any(|finding| finding.remedy.unrepaired.is_some());
     say_unwrapped(&described(others));
-    if has_unrepaired {
-        if let Some(allow) = how_to_allow(report, policy) {
-            say(&allow.text());
-        }
+    if has_unrepaired && let Some(allow) = how_to_allow(report, policy) {
+        say(&allow.text());
     }
     let title = text::title(&report.survey.guest);
     let disks = text::count(report.survey.disks.len(), "RBD disk");

@@ -79,7 +79,7 @@ fn tell_outcome(report: &GuestReport, policy: &Policy, work: &UnfinishedWork) {
         ));
         for group in same_problems(text::with_causes(report, obstacles)) {
             let unrepaired = group[0].remedy.unrepaired.as_ref();
-            let why = unrepaired.map(|why| format!("; not repaired: {why}")).unwrap_or_default();
+            let why = unrepaired.map_or_default(|why| format!("; not repaired: {why}"));
             for line in text::lines_of_problem(&group) {
                 say_and_log(&(line + &why));
             }

@@ -123,7 +123,7 @@ fn tell_stop(guest: &Guest, WouldActAfterStop { repairs, obstacles, reasons }: W
 fn tell_and_log(vmid: u32, lines: &[String], needs_advice: bool) {
     let advice = Advice::StartByHand { vmid: vmid.to_string(), mode: Mode::Report.to_string() };
     let advice = needs_advice.then(|| advice.text());
-    let ending = advice.as_ref().map(|text| format!(". {text}")).unwrap_or_default();
+    let ending = advice.as_ref().map_or_default(|text| format!(". {text}"));
     log_would_act(vmid, &(lines.join("; ") + &ending));
     lines.iter().chain(&advice).for_each(|line| say(line));
 }

@@ -54,7 +54,7 @@ use anyhow::Result;
 use std::time::Duration;
 
 /// The default of [`TryOptions::limit`].
-const LIMIT: Duration = Duration::from_secs(600);
+const LIMIT: Duration = Duration::from_mins(10);
 
 /// Repairs and starts a guest, and retries as long as another attempt could succeed.
 pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {

@@ -161,11 +161,9 @@ pub fn hints(session: &GuestSession, report: &GuestReport) -> Vec<String> {
         && !is_worth_a_start(survey, findings, is_managed)
         && hook_decides(session);
     let mut hints = Vec::new();
-    if is_kept_from_ha {
-        if let Some(script) = own_hookscript(&survey.guest) {
-            let command = format!("{} start {}", survey.guest.tool(), survey.guest.vmid);
-            hints.push(Advice::StartByScript { script: plain(&script), command }.text());
-        }
+    if is_kept_from_ha && let Some(script) = own_hookscript(&survey.guest) {
+        let command = format!("{} start {}", survey.guest.tool(), survey.guest.vmid);
+        hints.push(Advice::StartByScript { script: plain(&script), command }.text());
     }
     hints.extend(text::second_try_advice(report));
     if let Some(allow) = how_to_allow_start(report, &session.policy) {

@@ -279,10 +279,10 @@ fn latest_failure(tries: &[Try]) -> Option<String> {
     let why = quote_failure(&failed.output)
         .unwrap_or_else(|| "Proxmox VE has given no reason".to_owned());
     // A script that cannot run twice must not hide why the start had failed.
-    if failed.is_by_script_rerun() {
-        if let Some(before) = latest_failure(earlier) {
-            return Some(format!("{before}; and when its own hookscript ran again: {why}"));
-        }
+    if failed.is_by_script_rerun()
+        && let Some(before) = latest_failure(earlier)
+    {
+        return Some(format!("{before}; and when its own hookscript ran again: {why}"));
     }
     Some(why)
 }

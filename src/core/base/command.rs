@@ -4,7 +4,7 @@ use crate::base::quote::quoted;
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
-pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(60);
+pub const DEFAULT_DEADLINE: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Command {

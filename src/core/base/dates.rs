@@ -110,8 +110,8 @@ mod tests {
     fn times_are_read_as_people_write_them() {
         let five = Ok(When::At(1_795_410_000));
         for (text, expected) in [
-            ("2h", Ok(When::Ago(Duration::from_secs(7200)))),
-            ("3d", Ok(When::Ago(Duration::from_secs(259_200)))),
+            ("2h", Ok(When::Ago(Duration::from_hours(2)))),
+            ("3d", Ok(When::Ago(Duration::from_hours(72)))),
             ("90s", Ok(When::Ago(Duration::from_secs(90)))),
             ("2026-11-23", Ok(When::At(1_795_392_000))),
             ("1970-01-01", Ok(When::At(0))),
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn ago_is_reckoned_from_now_and_never_before_1970() {
         let now = Duration::from_secs(10_000);
-        assert_eq!(When::Ago(Duration::from_secs(7200)).seconds(now), 2800);
-        assert_eq!(When::Ago(Duration::from_secs(72_000)).seconds(now), 0);
+        assert_eq!(When::Ago(Duration::from_hours(2)).seconds(now), 2800);
+        assert_eq!(When::Ago(Duration::from_hours(20)).seconds(now), 0);
     }
 }

@@ -78,7 +78,7 @@ fn other_writer(
     let writer = writer.or(elsewhere)?;
     let advice = setting_for(survey, disk, &watchers);
     let advice = advice.filter(|advice| matches!(advice, Advice::ListSharedDisk { .. }));
-    let advice = advice.map(|advice| format!(". {}", advice.text())).unwrap_or_default();
+    let advice = advice.map_or_default(|advice| format!(". {}", advice.text()));
     Some(format!("{}: {writer}{advice}", disk.disk.key))
 }
 

@@ -114,7 +114,7 @@ fn of_client(
     all: &[KernelClientUse<'_>],
     allowed: &Result<(), String>,
 ) -> Finding {
-    let until = client.entry.map(|entry| entry.until.as_str()).unwrap_or_default();
+    let until = client.entry.map_or_default(|entry| entry.until.as_str());
     let told = client.told(all);
     let through = devices_by_guest(survey, &client.mappings);
     let detail = format!("{told}, on the blocklist until {until}; mapped through it: {through}");

@@ -173,7 +173,7 @@ impl Attempt<'_> {
         }
         let conf = match &reachability.conf {
             Reading::Known(conf) => {
-                let near = conf.near.as_ref().map(|near| format!(" ({near})")).unwrap_or_default();
+                let near = conf.near.as_ref().map_or_default(|near| format!(" ({near})"));
                 format!("{} has no mon_host for client.{}{near}", conf.path, self.connection.user)
             }
             Reading::Unknown(failure) => failure.to_string(),
@@ -308,9 +308,8 @@ impl Attempt<'_> {
     fn unreachable(&self) -> Finding {
         let probes = self.probes().iter().map(|probe| format!("; {probe}")).collect::<String>();
         let named = self.reachability.and_then(|reachability| reachability.named.as_ref());
-        let by = named
-            .map(|MonitorNames { by, text }| format!("; monitors: {text} ({by})"))
-            .unwrap_or_default();
+        let by =
+            named.map_or_default(|MonitorNames { by, text }| format!("; monitors: {text} ({by})"));
         self.found(Code::ClusterUnreachable, format!("{}{by}{probes}", self.failure))
     }
 
@@ -350,7 +349,9 @@ impl Attempt<'_> {
         }
         let user = &self.connection.user;
         let without_key = self.reachability.and_then(|reachability| reachability.without_key);
-        if let (Some(true), Some(keyring)) = (without_key, &self.connection.keyring) {
+        if without_key == Some(true)
+            && let Some(keyring) = &self.connection.keyring
+        {
             let detail = format!(
                 "the cluster has authentication (cephx) turned off and rejects clients that offer \
                     a key; Proxmox VE offers one, because {keyring} exists: {}",

@@ -69,7 +69,9 @@ impl<'a> ClusterRoute<'a> {
     fn options(&self, subcommand: &str) -> (Vec<String>, Option<Advice>) {
         let is_one_of = |all: &[&str]| all.iter().any(|it| subcommand.starts_with(it));
         // `daemon` is run on a monitor's node.
-        if let Some(conf) = self.own_conf.filter(|_| !is_one_of(&["daemon "])) {
+        if let Some(conf) = self.own_conf
+            && !is_one_of(&["daemon "])
+        {
             return (vec!["-c".to_owned(), conf.to_owned()], None);
         }
         // A CephFS need not be in the cluster of the guest's disks.
@@ -131,12 +133,11 @@ impl<'a> ClusterRoute<'a> {
                 let (options, need) = self.options(subcommand);
                 *part = format!("{} {subcommand}", Command::new("ceph").args(options).display());
                 needs.extend(need);
-            } else if let (Some(subcommand), Some(conf)) =
-                (part.strip_prefix("rbd "), self.own_conf)
+            } else if let Some(subcommand) = part.strip_prefix("rbd ")
+                && let Some(conf) = self.own_conf
+                && lacks_options(subcommand)
             {
-                if lacks_options(subcommand) {
-                    *part = format!("rbd -c {} {subcommand}", quoted(conf));
-                }
+                *part = format!("rbd -c {} {subcommand}", quoted(conf));
             }
         }
         *text = parts.join("`");

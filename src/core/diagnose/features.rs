@@ -100,8 +100,10 @@ fn missing(image: &ImageCase) -> Option<Finding> {
         return None;
     }
     let mut finding = Finding::new(Code::LockFeaturesMissing, format!("missing: {missing}"));
-    if let Some(off) = disabled_features.filter(|_| missing.intersects(to_come_back)) {
-        let node = off.node.as_ref().map(|node| format!(" on node {node}")).unwrap_or_default();
+    if let Some(off) = disabled_features
+        && missing.intersects(to_come_back)
+    {
+        let node = off.node.as_ref().map_or_default(|node| format!(" on node {node}"));
         finding.detail += &format!("; run {}{node}", off.run);
         finding = finding.told_as(Variant::FeaturesTakenOff);
     }

@@ -126,7 +126,9 @@ impl<'a> ImageCase<'a> {
     /// Judges the image as it would be if this node's kernel did not have it mapped.
     pub fn if_unmapped<T>(&self, judge: impl FnOnce(&ImageCase) -> T) -> T {
         let mut facts = self.facts.clone();
-        if let (Reading::Known(watchers), Some(own)) = (&mut facts.watchers, self.mapped.known()) {
+        if let Reading::Known(watchers) = &mut facts.watchers
+            && let Some(own) = self.mapped.known()
+        {
             watchers.retain(|watcher| {
                 own.iter().all(|mapping| mapping.client_address != watcher.address)
             });
@@ -350,7 +352,7 @@ fn tries(action: &Action, errno: Option<i32>) -> usize {
 
 /// Findings about an image that was not found or not read.
 pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
-    let spec = disk.spec().map(|spec| spec.to_string()).unwrap_or_default();
+    let spec = disk.spec().map_or_default(|spec| spec.to_string());
     let finding = match &disk.reading {
         None | Some(ImageReading::Found(_)) => return Vec::new(),
         Some(ImageReading::ImageMissing | ImageReading::PoolMissing) if disk.disk.split_by_qemu => {
@@ -362,7 +364,7 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
             Finding::new(Code::PoolErasureCoded, format!("pool {pool} is erasure coded"))
         }
         Some(reading) if reading.is_gone() && disk.lost_data_pool.found().is_some() => {
-            let pool = disk.lost_data_pool.found().map_or("", String::as_str);
+            let pool = disk.lost_data_pool.found().map_or_default(String::as_str);
             let storage = &disk.disk.storage;
             let detail = format!(
                 "no pool {pool}, which is the `data-pool` of the storage {storage}; \
@@ -663,7 +665,7 @@ fn data_pool_missing(image: &ImageCase) -> Option<Finding> {
     let failure = image.facts.data_pool.as_ref()?.failure()?;
     (failure.errno == Some(libc::ENOENT)).then(|| {
         let named = image.storage().and_then(|storage| storage.section.data_pool.as_deref());
-        let named = named.map(|pool| format!("; storage.cfg names {pool}")).unwrap_or_default();
+        let named = named.map_or_default(|pool| format!("; storage.cfg names {pool}"));
         Finding::new(Code::DataPoolMissing, format!("{failure}{named}"))
     })
 }

@@ -274,7 +274,7 @@ fn in_use_unknown(image: &ImageCase, failure: &Failure, detail: String) -> Findi
 fn client(image: &ImageCase, watcher: &Watcher) -> String {
     let lock = if image.facts.is_locked_by(watcher) { ", holding the exclusive lock" } else { "" };
     let node = image.survey.node.watcher_locations.get(&watcher.address);
-    let node = node.map(|node| format!(" ({node})")).unwrap_or_default();
+    let node = node.map_or_default(|node| format!(" ({node})"));
     format!("client.{} at {}{node}{lock}", watcher.client, watcher.address)
 }
 

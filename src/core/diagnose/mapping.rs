@@ -70,7 +70,7 @@ pub fn findings(image: &ImageCase, map: bool) -> Vec<Finding> {
             findings.push(not_mapped(image, next, &shared, map));
         }
     } else if map && lacks_link(image, mapped) {
-        let device = mapped.first().map(|mapping| mapping.id).unwrap_or_default();
+        let device = mapped.first().map_or_default(|mapping| mapping.id);
         findings.push(Finding::new(Code::UdevLinkMissing, format!("mapped as /dev/rbd{device}")));
     }
     findings

@@ -33,7 +33,7 @@ pub fn findings(
     }
     let finding = |(fsid, spec, vmid): (Option<&str>, Spec, u32)| {
         let place = fsid.filter(|_| clusters.len() > 1);
-        let place = place.map(|fsid| format!("in the cluster {fsid}: ")).unwrap_or_default();
+        let place = place.map_or_default(|fsid| format!("in the cluster {fsid}: "));
         let mut finding =
             Finding::new(Code::ImageOrphaned, format!("{place}there is no guest {vmid}"));
         if is_kubernetes_volume(&spec.image) {

@@ -53,7 +53,9 @@ pub fn rescue_obstacle(survey: &Survey, qemu: &QemuFacts) -> Option<RescueObstac
     let cache = rule_out_caches(survey, qemu.is_paused_by_error(), &qemu.drives, is_dead).err();
     let about = |disk: &DiskFacts, why: &str| format!("{}: {why}", disk.disk.key);
     for disk in &survey.disks {
-        if let Some(why) = too_late(survey, qemu, disk).filter(|_| qemu.is_paused_by_error()) {
+        if qemu.is_paused_by_error()
+            && let Some(why) = too_late(survey, qemu, disk)
+        {
             return Some(RescueObstacle::NeedsRestart(about(disk, &why)));
         }
     }

@@ -57,7 +57,9 @@ pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
 /// Describes a disk that has no watch although its client is not, or no longer, on the blocklist.
 fn without_a_watch(image: &ImageCase, mapped: &[Mapping]) -> Variant {
     // librbd runs inside QEMU, whereas the kernel renews its watches without it.
-    if let Some(pid) = image.survey.node.stopped_qemu.filter(|_| mapped.is_empty()) {
+    if let Some(pid) = image.survey.node.stopped_qemu
+        && mapped.is_empty()
+    {
         return Variant::QemuStopped { pid: pid.to_string() };
     }
     if may_reconnect(image.survey) {

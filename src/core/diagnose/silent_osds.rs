@@ -64,7 +64,7 @@ fn too_few_osds(
 ) -> Finding {
     let PoolSpread { size, min_size, rule, root, device_class, bucket, buckets, left_out, osds } =
         spread;
-    let class = device_class.as_ref().map(|class| format!(" of class {class}")).unwrap_or_default();
+    let class = device_class.as_ref().map_or_default(|class| format!(" of class {class}"));
     let are_osds = bucket == "osd";
     let plural = if *buckets == 1 { "" } else { "s" };
     let choices = match class.as_str() {
@@ -164,10 +164,10 @@ impl SilentImage<'_> {
         if let Some(finding) = osds.and_then(|osds| unfound_object(self, osds)) {
             return Some(finding);
         }
-        if !self.placement().is_some_and(lacks_osds) {
-            if let Some(finding) = in_group.and_then(|silent| failed_probes(self, silent)) {
-                return Some(finding);
-            }
+        if !self.placement().is_some_and(lacks_osds)
+            && let Some(finding) = in_group.and_then(|silent| failed_probes(self, silent))
+        {
+            return Some(finding);
         }
         osds.and_then(|osds| osds_down(self, osds))
             .or_else(|| failed_probes(self, in_group.unwrap_or(self.silent_anywhere())))

@@ -176,7 +176,9 @@ impl Evidence<'_, '_> {
         let mut unexplained_here = users.iter_mut().filter(|user| {
             user.who == WatcherKind::Other && self.survey.node.has_own_client(&user.watcher.address)
         });
-        if let (Some(user), None) = (unexplained_here.next(), unexplained_here.next()) {
+        if let Some(user) = unexplained_here.next()
+            && unexplained_here.next().is_none()
+        {
             user.who = WatcherKind::OwnRun(*run);
         }
     }

@@ -62,7 +62,7 @@ fn of_mapping(survey: &Survey, policy: &Policy, disk: &DiskFacts, mapping: &Mapp
 }
 
 fn detail(disk: &DiskFacts, mapping: &Mapping, linked: bool) -> String {
-    let spec = disk.spec().map(|spec| spec.to_string()).unwrap_or_default();
+    let spec = disk.spec().map_or_default(|spec| spec.to_string());
     let name = match mapping.spec() {
         own if disk.spec().as_ref() == Some(&own) => {
             "mapped while it still had the disk's name".to_owned()

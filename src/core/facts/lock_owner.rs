@@ -170,6 +170,7 @@ fn signs_of_life(survey: &Survey, disk: &DiskFacts, owner: &Locker) -> Vec<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
 
     #[test]
     fn a_client_is_dead_only_by_two_whole_looks_far_enough_apart() {
@@ -184,7 +185,7 @@ mod tests {
         assert_eq!(look(&[], 29), LockOwnerLiveness::NotYet(1));
         assert_eq!(look(&[], 30), LockOwnerLiveness::Dead);
         let unread = ["rbd/a: (1) Operation not permitted".to_owned()];
-        assert!(matches!(look(&unread, 90), LockOwnerLiveness::Unknown(_)));
+        assert_matches!(look(&unread, 90), LockOwnerLiveness::Unknown(_));
     }
 
     #[test]

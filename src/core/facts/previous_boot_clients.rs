@@ -25,7 +25,9 @@ pub fn add_dead_clients(survey: &mut Survey) {
     let lost: Vec<_> = survey.disks.iter().map(|disk| lost_client(survey, disk)).collect();
     for (disk, lost) in survey.disks.iter_mut().zip(lost) {
         let Some(ImageReading::Found(facts)) = &mut disk.reading else { continue };
-        if let (Some(lost), Reading::Known(watchers)) = (&lost, &mut facts.watchers) {
+        if let Some(lost) = &lost
+            && let Reading::Known(watchers) = &mut facts.watchers
+        {
             watchers.retain(|watcher| !lost.is(watcher.client, &watcher.address));
         }
         facts.lost_client = lost;

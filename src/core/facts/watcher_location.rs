@@ -58,7 +58,7 @@ impl From<String> for WatcherLocation {
         if let Some(rest) = text.strip_prefix(HERE) {
             return Self::ThisNode(rest.strip_prefix(": ").map(str::to_owned));
         }
-        let node = text.strip_prefix(NODE).unwrap_or(&text);
+        let node = text.trim_prefix(NODE);
         let (name, guests) = node.split_once(GUESTS).unwrap_or((node, ""));
         Self::Node { name: name.to_owned(), guests: guests.to_owned() }
     }

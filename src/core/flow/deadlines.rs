@@ -106,7 +106,7 @@ const SHORTEST_CHANGE: Duration = Duration::from_secs(1);
 /// The minimum time to disable and re-enable features: two commands with a survey in between.
 const SHORTEST_RESET: Duration = Duration::from_secs(20);
 /// The time limit for one manually requested object map rebuild. Terabytes take minutes.
-const LONGEST_REBUILD: Duration = Duration::from_secs(3600);
+const LONGEST_REBUILD: Duration = Duration::from_hours(1);
 /// How long a start waits for the guest's last process to exit. Proxmox VE waits as long for its
 /// scope (`PVE::Systemd::wait_for_unit_removed`).
 const OLD_PROCESS_WAIT: Duration = Duration::from_secs(20);

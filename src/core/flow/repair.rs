@@ -632,10 +632,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         self.diagnose(&survey);
 
         let objections = objections(batch, &survey);
-        if may_wait {
-            if let Some(wait) = self.time_until_second_look(&objections) {
-                return BatchOutcome::NotYet(wait);
-            }
+        if may_wait && let Some(wait) = self.time_until_second_look(&objections) {
+            return BatchOutcome::NotYet(wait);
         }
         if !objections.is_empty() {
             check.has_untried_change = true;

@@ -199,10 +199,10 @@ impl<W: GuestWorld, P: StartWorld> StartRun<'_, W, P> {
     }
 
     fn start_unless_blocked(&self, number: u32, report: &GuestReport) -> Result<TryResult> {
-        if let Some(exit) = report.start_verdict().exit_by_reasons() {
-            if !self.is_left_to_hook(report) {
-                return Ok(TryResult::Blocked(exit));
-            }
+        if let Some(exit) = report.start_verdict().exit_by_reasons()
+            && !self.is_left_to_hook(report)
+        {
+            return Ok(TryResult::Blocked(exit));
         }
         if let Some(owed) = owed_features(&report.survey) {
             self.pve.report(StartEvent::Failed(&owed));
@@ -236,10 +236,10 @@ impl<W: GuestWorld, P: StartWorld> StartRun<'_, W, P> {
     }
 
     fn find_cause(&self, report: &GuestReport, output: &StartOutput) -> StartFailureCause {
-        if let Some(expected) = report.start_verdict().exit_by_reasons() {
-            if let Some(exit) = output.refusal_by_hook(expected) {
-                return StartFailureCause::RefusedByHook(exit);
-            }
+        if let Some(expected) = report.start_verdict().exit_by_reasons()
+            && let Some(exit) = output.refusal_by_hook(expected)
+        {
+            return StartFailureCause::RefusedByHook(exit);
         }
         if output.may_pass() {
             return StartFailureCause::Unknown;

@@ -220,10 +220,11 @@ pub fn before_unmap(survey: &Survey, device: u32, boot: &ThisBoot) -> Option<Gue
     let recorded = facts.records().and_then(|records| records.client.as_ref());
     let mut record = kernel_client(survey, disk, facts, boot)?;
     // A reader keeps the writer's record, but something else may have written through its device.
-    if let Some(writer) = recorded {
-        if !disk.usage().may_change_data() && writer.image == facts.id {
-            record = GuestClient { features: record.features, ..writer.clone() };
-        }
+    if let Some(writer) = recorded
+        && !disk.usage().may_change_data()
+        && writer.image == facts.id
+    {
+        record = GuestClient { features: record.features, ..writer.clone() };
     }
     if !bypasses_object_map(facts, mapping) || recorded == Some(&record) {
         return None;

@@ -67,7 +67,9 @@ fn fill<T: Clone>(fact: &mut Reading<T>, last: &Reading<T>) {
 
 /// Fills a fact that only exists, or is only asked for, in some cases.
 fn fill_if_asked<T: Clone>(fact: &mut Option<Reading<T>>, last: &Option<Reading<T>>) {
-    if let (Some(fact), Some(last)) = (fact, last) {
+    if let Some(fact) = fact
+        && let Some(last) = last
+    {
         fill(fact, last);
     }
 }
@@ -185,15 +187,21 @@ fn fill_storage(storage: &mut StorageFacts, last: &StorageFacts, has_unread_user
         add(caps, &last.caps);
     }
     fill_if_asked(caps, &last.caps);
-    if let (Some(keyring), Some(last)) = (keyring, &last.keyring) {
+    if let Some(keyring) = keyring
+        && let Some(last) = &last.keyring
+    {
         fill(&mut keyring.content, &last.content);
         fill(&mut keyring.accepted, &last.accepted);
     }
-    if let (Some(key), Some(last)) = (second_key, &last.second_key) {
+    if let Some(key) = second_key
+        && let Some(last) = &last.second_key
+    {
         fill_or_add(&mut key.accepted, &last.accepted);
     }
     fill_lookup(device_fsid, &last.device_fsid);
-    if let (Some(reachability), Some(last)) = (&mut *reachability, &last.reachability) {
+    if let Some(reachability) = &mut *reachability
+        && let Some(last) = &last.reachability
+    {
         fill(&mut reachability.conf, &last.conf);
     }
     add(qemu_ports, &last.qemu_ports);
@@ -296,7 +304,9 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
     if is_image_unread || lacks_records {
         add(disabled_features, &last.disabled_features);
     }
-    if let (Some(ImageReading::Found(facts)), Some(last)) = (reading, last.facts()) {
+    if let Some(ImageReading::Found(facts)) = reading
+        && let Some(last) = last.facts()
+    {
         fill_image(facts, last, has_caps);
     }
     fill_lookup(lost_data_pool, &last.lost_data_pool);
@@ -309,7 +319,9 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
     fill_or_add(map_options, &last.map_options);
     fill_or_add(map_option_levels, &last.map_option_levels);
     fill_or_add(mirror_daemons, &last.mirror_daemons);
-    if let (Some(manager), Some(last)) = (&mut *manager, &last.manager) {
+    if let Some(manager) = &mut *manager
+        && let Some(last) = &last.manager
+    {
         fill(&mut manager.clients, &last.clients);
         fill(&mut manager.task, &last.task);
     }
@@ -324,7 +336,9 @@ fn fill_owner_search(disk: &mut DiskFacts, last: &DiskFacts) {
     if owner(disk) != owner(last) {
         return;
     }
-    if let (Some(search), Some(last)) = (&mut disk.lock_owner, &last.lock_owner) {
+    if let Some(search) = &mut disk.lock_owner
+        && let Some(last) = &last.lock_owner
+    {
         let missed = last.open.iter().filter(|image| search.may_have_missed(image));
         let missed: Vec<String> =
             missed.filter(|image| !search.open.contains(image)).cloned().collect();
@@ -372,13 +386,17 @@ fn fill_image(image: &mut ImageFacts, last: &ImageFacts, has_caps: bool) {
     fill_if_asked(unwritten, &last.unwritten);
     fill_if_asked(data_pool, &last.data_pool);
     fill_if_asked(records, &last.records);
-    if let (Reading::Known(parents), Reading::Known(last)) = (parents, &last.parents) {
+    if let Reading::Known(parents) = parents
+        && let Reading::Known(last) = &last.parents
+    {
         for (parent, last) in parents.iter_mut().zip(last).filter(|(new, old)| new.id == old.id) {
             fill(&mut parent.features, &last.features);
             add(&mut parent.snapshots, &last.snapshots);
         }
     }
-    if let (Some(Reading::Known(pool)), Some(Reading::Known(last))) = (data_pool, &last.data_pool) {
+    if let Some(Reading::Known(pool)) = data_pool
+        && let Some(Reading::Known(last)) = &last.data_pool
+    {
         fill(&mut pool.readable, &last.readable);
         if !has_caps {
             fill_or_add(&mut pool.writable, &last.writable);

@@ -208,7 +208,7 @@ fn without_option(line: &str) -> &str {
 /// Whether a line mentions RBD or a disk of the guest: `drive-scsi0`, its volume or its image.
 fn speaks_of_a_disk(line: &str, survey: &Survey) -> bool {
     let named = |disk: &DiskFacts| {
-        let spec = disk.spec().map(|spec: Spec| spec.to_string()).unwrap_or_default();
+        let spec = disk.spec().map_or_default(|spec: Spec| spec.to_string());
         let names = [format!("drive-{}", disk.disk.key), disk.disk.volid.clone(), spec];
         names.iter().any(|name| !name.is_empty() && has_word(line, name))
     };

@@ -132,6 +132,7 @@ mod tests {
     use crate::rbd::action::ActionResult;
     use crate::rbd::findings::Code;
     use crate::samples::{action, of_example, owner, sample_survey};
+    use std::assert_matches;
 
     const LOCK: Features = Features::EXCLUSIVE_LOCK;
 
@@ -179,7 +180,7 @@ mod tests {
         assert_eq!(of(&plan, &off, &[], &[]), Urgency::Reset(takes));
         assert_eq!(of(&plan, &rebuild, &[], &plan[..2]), Urgency::Required(Duration::ZERO));
         assert_eq!(of(&plan, &rebuild, &[], &[on]), Urgency::Optional(takes));
-        assert!(matches!(of(&plan, &other, &[], &plan[..2]), Urgency::Optional(_)));
+        assert_matches!(of(&plan, &other, &[], &plan[..2]), Urgency::Optional(_));
     }
 
     #[test]
@@ -192,11 +193,11 @@ mod tests {
         let urgency = |action: &Action| of(&plan, action, std::slice::from_ref(&journaling), &[]);
         assert_eq!(urgency(&journaling), Urgency::Required(Duration::ZERO));
         assert_eq!(urgency(&lock), Urgency::Required(Duration::ZERO), "it comes first");
-        assert!(matches!(urgency(&rebuild), Urgency::Optional(_)), "it comes later");
-        assert!(matches!(urgency(&other), Urgency::Optional(_)), "it is another image's");
+        assert_matches!(urgency(&rebuild), Urgency::Optional(_), "it comes later");
+        assert_matches!(urgency(&other), Urgency::Optional(_), "it is another image's");
         let later =
             of(&[other, journaling.clone()], &plan[3], std::slice::from_ref(&journaling), &[]);
-        assert!(matches!(later, Urgency::Optional(_)), "it is required later, on another image");
+        assert_matches!(later, Urgency::Optional(_), "it is required later, on another image");
         let both = off("a", Features::JOURNALING | Features::DEEP_FLATTEN);
         let merged = of(std::slice::from_ref(&both), &both, &[journaling], &[]);
         assert_eq!(merged, Urgency::Required(Duration::ZERO), "one command does both");

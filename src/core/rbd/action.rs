@@ -343,7 +343,7 @@ pub fn is_same_image(a: &Action, b: &Action) -> bool {
 
 /// Returns what follows an image's name to name one of its snapshots.
 fn at(snapshot: Option<&str>) -> String {
-    snapshot.map(|name| format!("@{name}")).unwrap_or_default()
+    snapshot.map_or_default(|name| format!("@{name}"))
 }
 
 /// Joins feature names with commas, dependents before their dependencies, as Proxmox VE does.

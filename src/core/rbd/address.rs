@@ -35,7 +35,7 @@ pub fn in_range(address: &str, range: &str) -> bool {
 /// `fd00::1`. An IPv4-mapped IPv6 address is returned as IPv4. `None` for a host name.
 pub fn host_of(address: &str) -> Option<IpAddr> {
     let addr = bare_address(address.trim()).split('/').next()?;
-    let bare = addr.strip_prefix('[').and_then(|addr| addr.strip_suffix(']')).unwrap_or(addr);
+    let bare = addr.strip_circumfix('[', ']').unwrap_or(addr);
     let with_port = || Some(addr.parse::<SocketAddr>().ok()?.ip());
     bare.parse().ok().or_else(with_port).map(|host: IpAddr| host.to_canonical())
 }

@@ -50,7 +50,7 @@ impl<'t> SettingsLine<'t> {
 
     /// The name in `[name]`.
     fn heading(&self) -> Option<&'t str> {
-        self.content.strip_prefix('[')?.strip_suffix(']').filter(|_| self.indent == 0)
+        self.content.strip_circumfix('[', ']').filter(|_| self.indent == 0)
     }
 }
 

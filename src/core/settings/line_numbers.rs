@@ -51,9 +51,9 @@ impl<'de> Visitor<'de> for PlaceSeed<'_> {
     }
 
     fn visit_borrowed_str<E>(self, slice: &'de str) -> Result<(), E> {
-        let offset = slice.as_ptr().addr().wrapping_sub(self.text.as_ptr().addr());
-        if let Some(behind) = self.text.get(offset..).and_then(|rest| rest.strip_prefix(slice)) {
-            self.node.line = Some(self.line_ends.partition_point(|end| *end < offset) + 1);
+        if let Some(place) = self.text.substr_range(slice) {
+            self.node.line = Some(self.line_ends.partition_point(|end| *end < place.start) + 1);
+            let behind = &self.text[place.end..];
             self.node.has_colon = behind.trim_start_matches([' ', '"', '\'']).starts_with(':');
         }
         Ok(())

@@ -295,7 +295,7 @@ impl Settings {
     /// Adds the last valid version of a file as the top layer, and returns whether it sets
     /// anything. Its own problems are dropped, since no changes are made anyway.
     pub fn add_last_valid(&mut self, file: &str, text: &str) -> bool {
-        let layer = read_layer(file, text, None).map(|(layer, _)| layer).unwrap_or_default();
+        let layer = read_layer(file, text, None).map_or_default(|(layer, _)| layer);
         let sets_anything = layer != Layer::default();
         let source = LayerSource::new(file, FileVersion::LastValid);
         self.layers.push(Layer { source, ..layer });
@@ -389,7 +389,9 @@ impl Settings {
                 apply(&mut disk);
             }
         }
-        if let (Mode::Repair, Some(problem)) = (disk.mode, self.forbidding_problem(vmid, storage)) {
+        if disk.mode == Mode::Repair
+            && let Some(problem) = self.forbidding_problem(vmid, storage)
+        {
             disk.mode = Mode::Check;
             disk.forbidden_by = Some(problem.place());
         }
@@ -498,14 +500,14 @@ impl Default for GuestSettings {
         Self {
             mode: Mode::Repair,
             on_error: OnError::Allow,
-            deadline: Duration::from_secs(120),
+            deadline: Duration::from_mins(2),
             check_deadline: Duration::from_secs(30),
-            command_timeout: Duration::from_secs(60),
+            command_timeout: Duration::from_mins(1),
             connect_timeout: Duration::from_secs(10),
-            rebuild_deadline: Duration::from_secs(60),
+            rebuild_deadline: Duration::from_mins(1),
             watcher_grace: Duration::from_secs(40),
             watcher_grace_of_ha: Duration::from_secs(70),
-            late_start: Duration::from_secs(24 * 3600),
+            late_start: Duration::from_hours(24),
             map: true,
             shared_disks: Vec::new(),
             readers: Vec::new(),

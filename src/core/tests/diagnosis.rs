@@ -16,6 +16,7 @@ use crate::settings::Settings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use serde_json::{Value, json};
+use std::assert_matches;
 use std::time::Duration;
 
 /// A healthy VM 516 with one krbd disk, as a saved survey.
@@ -1033,9 +1034,9 @@ fn a_feature_reset_takes_off_and_puts_back_once() {
         survey["disks"] = json!([disk("scsi0", access)]);
         let seen = see_with(&survey, &policy);
         let [disable, enable, rebuild] = seen.changes()[..] else { panic!("{:?}", seen.changes()) };
-        assert!(matches!((disable, enable), (Change::DisableFeatures { features: a },
+        assert_matches!((disable, enable), (Change::DisableFeatures { features: a },
                 Change::EnableFeatures { features: b })
-            if a == b && a.to_string() == "exclusive-lock, object-map, fast-diff"));
+            if a == b && a.to_string() == "exclusive-lock, object-map, fast-diff");
         assert_eq!(rebuild, &Change::RebuildObjectMap { snapshot: None });
 
         // Interrupted after the first step: the disabled features are enabled again.
@@ -1162,8 +1163,9 @@ fn a_feature_reset_puts_back_only_what_the_kernel_maps() {
 fn disks_are_mapped_last_and_only_if_the_guest_will_start() {
     let policy = policy("").on(STARTS);
     let seen = see_with(&mendable(), &policy);
-    assert!(
-        matches!(seen.changes()[..], [.., Change::Map { noshare: false, rxbounce: false }]),
+    assert_matches!(
+        seen.changes()[..],
+        [.., Change::Map { noshare: false, rxbounce: false }],
         "{:?}",
         seen.changes()
     );
@@ -1195,14 +1197,10 @@ fn rbd_mirrors_daemon_keeps_nobody_from_mapping() {
     let daemon = json!({ "address": "10.0.0.2:0/77", "client": 4242, "cookie": 3 });
     survey["disks"][0]["mirror_daemons"] = json!({ "known": [daemon] });
     let seen = see_with(&survey, &policy);
-    assert!(matches!(seen.changes()[..], [Change::Map { .. }]), "{:?}", seen.findings);
+    assert_matches!(seen.changes()[..], [Change::Map { .. }], "{:?}", seen.findings);
     facts(&mut survey)["features"] = json!(["layering", "exclusive-lock"]);
     let seen = see_with(&survey, &policy);
-    assert!(
-        matches!(seen.changes()[..], [Change::Map { .. }]),
-        "features stay: {:?}",
-        seen.findings
-    );
+    assert_matches!(seen.changes()[..], [Change::Map { .. }], "features stay: {:?}", seen.findings);
     facts(&mut survey)["lock"] = json!({ "known": lock() });
     let seen = see_with(&survey, &policy);
     assert_eq!(

@@ -14,6 +14,7 @@ use crate::samples::sample_survey;
 use crate::settings::OnError;
 use crate::settings::policy::Policy;
 use serde_json::{Value, json};
+use std::assert_matches;
 use std::time::Duration;
 
 fn empty_report() -> GuestReport {
@@ -311,7 +312,7 @@ fn start_tries_only_a_stopped_guest_of_this_node() {
         ("guest", "template", json!(true)),
         ("guest", "lock", json!("migrate")),
     ] {
-        assert!(matches!(tries(part, key, value), Begin::No(_)), "{key}");
+        assert_matches!(tries(part, key, value), Begin::No(_), "{key}");
     }
 }
 

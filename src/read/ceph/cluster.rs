@@ -243,7 +243,7 @@ fn ask_monitors(cluster: &Arc<Cluster>, sender: &Sender<ClusterReadUpdate>) {
     let per_osd = monitors::read_groups_per_osd(cluster, &health);
     send_fact(sender, per_osd, |facts| &mut facts.groups_per_osd);
     let full = monitors::read_full_pools(cluster, &health);
-    let over_quota = full.known().map(|pools| pools.over_quota.clone()).unwrap_or_default();
+    let over_quota = full.known().map_or_default(|pools| pools.over_quota.clone());
     send_fact(sender, over_quota, |facts| &mut facts.pools_over_quota);
     send_fact(sender, Some(full.map(|pools| pools.all.clone())), |facts| &mut facts.full_pools);
     let send_inactive = |pools| send_fact(sender, Some(pools), |facts| &mut facts.inactive_pools);
@@ -342,7 +342,9 @@ pub(crate) fn side_by_side<'a, T: Sync, Kept: Send>(
     };
     let work = || {
         let mut kept = None;
-        while let Some((index, one)) = take().filter(|_| wanted.still()) {
+        while let Some((index, one)) = take()
+            && wanted.still()
+        {
             drop(kept.take());
             kept = Some(with(index, one));
         }

@@ -575,7 +575,7 @@ impl Cluster {
                 ),
             }
         };
-        let words = String::from_utf8_lossy(&self.take_buffer(status, status_length)).into_owned();
+        let words = String::from_utf8_lossy_owned(self.take_buffer(status, status_length));
         Ok((check(result).err(), self.take_buffer(out, out_length), words))
     }
 

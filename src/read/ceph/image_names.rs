@@ -54,7 +54,7 @@ fn entries<T>(
     let mut entries = Vec::new();
     let mut page = PAGE;
     loop {
-        let last = entries.last().map_or("", name);
+        let last = entries.last().map_or_default(name);
         match pool.class_call(object, method, &request(last, page)) {
             Ok(answer) => {
                 let more = list(&answer, parse).ok_or(EIO)?;

@@ -175,13 +175,14 @@ fn task_of<'a>(tasks: &'a [ManagerTask], id: &str) -> Option<&'a ManagerTask> {
 fn tasks(text: &str) -> Option<Vec<ManagerTask>> {
     let mut values: Vec<(usize, Vec<u8>)> = Vec::new();
     for line in text.lines() {
-        let size = line.strip_prefix("value (").and_then(|rest| rest.strip_suffix(" bytes) :"));
+        let size = line.strip_circumfix("value (", " bytes) :");
         if let Some(size) = size {
             values.push((size.parse().ok()?, Vec::new()));
-        } else if let (Some((size, value)), Some(bytes)) = (values.last_mut(), row(line)) {
-            if value.len() < *size {
-                value.extend(bytes);
-            }
+        } else if let Some((size, value)) = values.last_mut()
+            && let Some(bytes) = row(line)
+            && value.len() < *size
+        {
+            value.extend(bytes);
         }
     }
     let whole = |(size, value): (usize, Vec<u8>)| {

@@ -55,7 +55,7 @@ fn monitors(text: &str) -> Vec<Host> {
 /// colon or the closing bracket.
 fn name_entry(token: &str) -> Host {
     let (host, port) = match token.split_once("]:") {
-        Some((host, port)) => (host.strip_prefix('[').unwrap_or(host), Some(port)),
+        Some((host, port)) => (host.trim_prefix('['), Some(port)),
         None => match token.split_once(':').filter(|(_, port)| !port.contains(':')) {
             Some((host, port)) => (host, Some(port)),
             None => (unbracketed(token), None),
@@ -125,7 +125,7 @@ mod tests {
 
     fn shown(text: &str) -> Vec<String> {
         let shown = |host: &Host| {
-            let port = host.port.map(|port| format!(" {port}")).unwrap_or_default();
+            let port = host.port.map_or_default(|port| format!(" {port}"));
             format!("{}{port} {:?}", host.name, host.protocol)
         };
         monitors(text).iter().map(shown).collect()

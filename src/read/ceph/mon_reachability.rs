@@ -86,7 +86,7 @@ fn find_path(connection: &Connection, should_probe: bool) -> MonReachability {
         Ok(text) => Reading::Known(conf_file(path, &text)),
         Err(error) => Reading::Unknown(Failure::path("read", path, &error)),
     };
-    let hosts = named.as_ref().map(|named| resolve_monitors(&named.text)).unwrap_or_default();
+    let hosts = named.as_ref().map_or_default(|named| resolve_monitors(&named.text));
     let (probes, lost) = if should_probe { probe_hosts(&hosts) } else { (Vec::new(), None) };
     let network_without_us = should_probe.then(|| network_without_us(&words, &hosts)).flatten();
     MonReachability { conf, named, hosts, probes, lost, network_without_us, without_key: None }

@@ -241,12 +241,12 @@ fn parse_only_protocol(answer: &[u8]) -> JsonResult<Option<String>> {
 
 /// The addresses of this client, without their messengers' types.
 pub fn read_own_addresses(cluster: &Cluster) -> Vec<String> {
-    cluster.addresses().map(|text| parse_addresses(&text)).unwrap_or_default()
+    cluster.addresses().map_or_default(|text| parse_addresses(&text))
 }
 
 /// `10.0.0.1:0/7`, or `[v2:10.0.0.1:0/7,v1:10.0.0.1:0/7]` (`operator<<` of `entity_addrvec_t`).
 fn parse_addresses(text: &str) -> Vec<String> {
-    let inner = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    let inner = text.strip_circumfix('[', ']').unwrap_or(text);
     let mut all: Vec<String> =
         inner.split(',').map(|address| bare_address(address.trim()).to_owned()).collect();
     all.retain(|address| address.contains('/') && !address.starts_with('-'));

@@ -117,7 +117,7 @@ fn add_device_fsids(root: &Root, surveys: &mut [Survey]) {
             let Some(text) = text else { continue };
             let mut lines = settings(text, "fsid").into_iter();
             let named = lines.rfind(|setting| setting.section == "global");
-            let named = named.map(|setting| setting.value).unwrap_or_default();
+            let named = named.map_or_default(|setting| setting.value);
             storage.device_fsid = Lookup::known((named != cluster.fsid).then_some(named));
         }
     }

@@ -115,7 +115,9 @@ fn apply_drives(survey: &mut Survey, drives: &OpenDrives) {
     qemu.unopened = unopened;
     qemu.drives = drives.states();
     qemu.pausing.extend(drives.pausing().iter().cloned());
-    if let Some(failed) = drives.failed().filter(|_| qemu.is_paused_by_error()) {
+    if let Some(failed) = drives.failed()
+        && qemu.is_paused_by_error()
+    {
         qemu.failed = failed;
     }
 }

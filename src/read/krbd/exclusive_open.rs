@@ -52,8 +52,7 @@ fn find(root: &Root, ids: &[u32], ask: ClaimProbe) -> BTreeMap<u32, Reading<Vec<
             (Reading::Unknown(failure), _) => Reading::Unknown(failure.clone()),
             (_, Err(failure)) => Reading::Unknown(failure),
             (Reading::Known(all), Ok(device)) => {
-                let mut holders =
-                    all.get(&id).map(|users| users.holders.clone()).unwrap_or_default();
+                let mut holders = all.get(&id).map_or_default(|users| users.holders.clone());
                 if holders.iter().all(Holder::is_built_on_it) {
                     holders.push(Holder::Kernel { device });
                 }

@@ -162,7 +162,7 @@ impl Scan<'_> {
     /// `stat` can hang on them (NFS, FUSE).
     fn of_node(&self, path: &[u8], node: &Path) -> Option<&String> {
         let path = String::from_utf8_lossy(path.strip_prefix(b"/dev/")?);
-        let path = path.strip_suffix(" (deleted)").unwrap_or(&path);
+        let path = path.trim_suffix(" (deleted)");
         let is_it = |device: &str, place: &UsedDevice| match path.strip_prefix("mapper/") {
             Some(name) => place.name.as_deref() == Some(name),
             None => device == path,
@@ -260,7 +260,7 @@ impl Scan<'_> {
             self.of_node(&source, &self.root.path(OsStr::from_bytes(&source)))
         };
         let device = self.of_number(number).or_else(source)?.clone();
-        Some((device, String::from_utf8_lossy(&unescaped(fields.get(4)?)).into_owned()))
+        Some((device, String::from_utf8_lossy_owned(unescaped(fields.get(4)?))))
     }
 
     /// Adds a process's open files. A process that exits during the scan holds nothing.
@@ -361,7 +361,7 @@ pub(super) fn processes(root: &Root) -> Result<Vec<u32>, Failure> {
 /// The names in a directory, sorted.
 fn names(directory: &Path) -> io::Result<Vec<String>> {
     let names = fs::read_dir(directory)?
-        .map(|entry| Ok(String::from_utf8_lossy(&entry?.file_name().into_vec()).into_owned()));
+        .map(|entry| Ok(String::from_utf8_lossy_owned(entry?.file_name().into_vec())));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;
     names.sort();
     Ok(names)
@@ -404,7 +404,7 @@ pub(super) fn partitions(directory: &Path, disk: &str) -> Result<Vec<String>, Fa
 
 /// Whether a name is that of a partition: `rbd0p1`, `sda1`.
 fn is_partition(name: &str, disk: &str) -> bool {
-    let number = name.strip_prefix(disk).map(|rest| rest.strip_prefix('p').unwrap_or(rest));
+    let number = name.strip_prefix(disk).map(|rest| rest.trim_prefix('p'));
     number.is_some_and(|number| number.parse::<u32>().is_ok())
 }
 

@@ -44,7 +44,7 @@ fn release(root: &Root) -> String {
         return text.trim_end().to_owned();
     }
     let uname = nix::sys::utsname::uname();
-    uname.map(|uname| uname.release().to_string_lossy().into_owned()).unwrap_or_default()
+    uname.map_or_default(|uname| uname.release().to_string_lossy().into_owned())
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use std::{fs, io};
 const MAX_LISTED: usize = 4;
 /// How long after boot a client without a process is attributed to the previous boot. Ceph drops a
 /// dead client within 30 s of its own start, but may be slow to start after a power failure.
-const AFTER_BOOT: Duration = Duration::from_secs(600);
+const AFTER_BOOT: Duration = Duration::from_mins(10);
 
 /// The programs of this node that have librados loaded.
 pub struct Programs {

@@ -142,8 +142,8 @@ fn options(config_info: &str) -> Option<String> {
 
 /// A file's text without its line end.
 fn read_attribute(file: &Path) -> io::Result<String> {
-    let text = String::from_utf8_lossy(&fs::read(file)?).into_owned();
-    Ok(text.strip_suffix('\n').map(String::from).unwrap_or(text))
+    let text = String::from_utf8_lossy_owned(fs::read(file)?);
+    Ok(text.trim_suffix('\n').to_owned())
 }
 
 /// The file or its device is gone.

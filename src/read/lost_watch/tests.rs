@@ -144,8 +144,8 @@ fn two_brief_outages_do_not_add_up_to_a_dead_device() {
     let image = survey.identity(&survey.disks[1]).unwrap();
     let name = format!("image {}", image.id.unwrap());
     let a_minute_later =
-        || silent_for(&root, (image.fsid, &name), "", since_boot() + Duration::from_secs(60));
-    assert!(a_minute_later() >= Duration::from_secs(60));
+        || silent_for(&root, (image.fsid, &name), "", since_boot() + Duration::from_mins(1));
+    assert!(a_minute_later() >= Duration::from_mins(1));
     checked(&root, watched_from(HERE, with_device()));
     assert_eq!(a_minute_later(), Duration::ZERO);
 }

@@ -11,6 +11,7 @@ use crate::samples::{owner, sample_survey};
 use crate::testing::{HANG, make_unreadable, tree};
 use anyhow::Result;
 use serde_json::json;
+use std::assert_matches;
 use std::cell::Cell;
 
 const LIBRBD_COOKIE: &str = "auto 140192430251296";
@@ -132,7 +133,7 @@ fn incomplete() -> Watches {
 fn an_owner_that_was_seen_on_another_image_between_two_outages_is_not_fenced() {
     let node = Node::new();
     node.check(silent());
-    assert!(matches!(node.check(watching_another_image()), Alive(_)));
+    assert_matches!(node.check(watching_another_image()), Alive(_));
     node.wait(60);
     assert_eq!(node.check(silent()), NotYet(30));
     node.wait(30);
@@ -165,7 +166,7 @@ fn an_owner_is_not_fenced_after_only_one_complete_search() {
 #[test]
 fn a_failover_fences_no_owner_that_may_watch_an_unread_image() {
     let node = Node::in_failover(KERNEL_COOKIE);
-    assert!(matches!(node.check(incomplete()), Unknown(_)));
+    assert_matches!(node.check(incomplete()), Unknown(_));
     assert_eq!(node.check(silent()), Dead);
 }
 
@@ -173,7 +174,7 @@ fn a_failover_fences_no_owner_that_may_watch_an_unread_image() {
 fn a_failover_fences_no_owner_if_the_search_has_not_reached_the_cluster() {
     for cookie in [LIBRBD_COOKIE, KERNEL_COOKIE] {
         let liveness = Node::in_failover(cookie).check_without_cluster();
-        assert!(matches!(liveness, Unknown(_)), "{cookie}: {liveness:?}");
+        assert_matches!(liveness, Unknown(_), "{cookie}: {liveness:?}");
     }
 }
 
@@ -183,7 +184,7 @@ fn a_failover_fences_no_kernel_client_that_serves_another_guest() {
         SearchScope::OwnImages => vec![silent()],
         SearchScope::Cluster => vec![watching_another_image()],
     });
-    assert!(matches!(liveness, Alive(_)), "{liveness:?}");
+    assert_matches!(liveness, Alive(_));
 }
 
 /// The survey has seen the lock a moment before the search.
@@ -219,7 +220,7 @@ fn an_owner_is_not_fenced_before_the_clusters_own_watch_timeout() {
     let node = Node::new();
     // The second storage has no ceph.conf, so it does not know the option.
     let search =
-        |_| vec![Watches { watch_timeout: Some(Duration::from_secs(120)), ..silent() }, silent()];
+        |_| vec![Watches { watch_timeout: Some(Duration::from_mins(2)), ..silent() }, silent()];
     node.check_by(search);
     node.wait(119);
     assert_eq!(node.check_by(search), NotYet(1));

@@ -25,6 +25,6 @@ pub fn started_images(command: &[u8]) -> Vec<Spec> {
 /// since machine version 10.0.
 pub(super) fn blockdevs(command: &[u8]) -> Vec<NodeOptions> {
     let words: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
-    let pairs = words.windows(2).filter(|pair| pair[0] == b"-blockdev");
-    pairs.filter_map(|pair| serde_json::from_slice(pair[1]).ok()).collect()
+    let pairs = words.array_windows().filter(|[option, _]| *option == b"-blockdev");
+    pairs.filter_map(|[_, value]| serde_json::from_slice(value).ok()).collect()
 }

@@ -42,7 +42,7 @@ pub(super) fn skips_disks(boot: &[u8], main: &GuestSection) -> Option<BootOrder>
 /// (`PVE::QemuServer::bootorder_from_legacy`).
 fn by_kind(boot: &str, main: &GuestSection) -> Option<Vec<String>> {
     let disk = lossy(&main.last("bootdisk")?.value);
-    let kinds = boot.strip_prefix("legacy=").unwrap_or(boot);
+    let kinds = boot.trim_prefix("legacy=");
     let kinds = if kinds.is_empty() { "cdn" } else { kinds };
     if !kinds.contains('c') || !is_disk_slot(&disk) || main.last(&disk).is_some() {
         return None;
@@ -93,7 +93,7 @@ mod tests {
 
     fn told(config: &str) -> Option<(Vec<String>, Vec<String>)> {
         let main = config::parse_config(Kind::Qemu, "", config.as_bytes()).main;
-        let boot = main.last("boot").map(|entry| &entry.value[..]).unwrap_or_default();
+        let boot = main.last("boot").map_or_default(|entry| &entry.value[..]);
         let found = skips_disks(boot, &main)?;
         Some((found.gone, found.disks))
     }

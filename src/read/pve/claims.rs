@@ -66,7 +66,7 @@ fn resolve_device(root: &Root, path: String) -> Option<String> {
     if resolved.is_dir() {
         return None;
     }
-    let below_root = resolved.strip_prefix(root.path("/")).unwrap_or(&resolved);
+    let below_root = resolved.trim_prefix(root.path("/"));
     Some(Path::new("/").join(below_root).display().to_string())
 }
 

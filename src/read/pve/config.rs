@@ -112,7 +112,7 @@ impl GuestConfig {
     pub fn with_pending(mut self, kind: Kind) -> GuestSection {
         // If there are several pending sections, the last one wins.
         let pending = self.others.into_iter().rfind(|section| section.kind == SectionKind::Pending);
-        let pending = pending.map(|section| section.entries).unwrap_or_default().into_iter();
+        let pending = pending.map_or_default(|section| section.entries).into_iter();
         let (gone, set): (Vec<_>, Vec<_>) = pending.partition(|entry| entry.key == DELETE);
         // If there are several `delete` lines, the last one wins.
         if let Some(entry) = gone.last() {
@@ -371,7 +371,7 @@ fn meant_disk(kind: Kind, line: &[u8]) -> Option<String> {
 /// Explains why a line does not parse as `key: value`, even though it may look correct.
 fn why_unparsable(line: &[u8]) -> &'static str {
     let line = lossy(line);
-    let key = line.split_once(':').map_or("", |(key, _)| key);
+    let key = line.split_once(':').map_or_default(|(key, _)| key);
     let name = key.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
     let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     match key {
@@ -387,7 +387,7 @@ fn why_unparsable(line: &[u8]) -> &'static str {
 
 /// Parses `[name]` followed only by whitespace.
 fn bracketed(line: &[u8]) -> Option<&[u8]> {
-    let name = trim_end(line).strip_prefix(b"[")?.strip_suffix(b"]")?;
+    let name = trim_end(line).strip_circumfix(b"[", b"]")?;
     (!name.contains(&b']')).then_some(name)
 }
 

@@ -443,7 +443,7 @@ fn is_unopened<'c>(
 ) -> bool {
     let is_type = |key: &str, named: &[u8]| {
         let mut parts = setting(key).unwrap_or_default().split(|byte| *byte == b',');
-        parts.any(|part| part.strip_prefix(b"type=").unwrap_or(part) == named)
+        parts.any(|part| part.trim_prefix(b"type=") == named)
     };
     match role {
         Role::Efi if setting("bios") != Some(b"ovmf") => true,

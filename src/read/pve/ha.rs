@@ -22,7 +22,7 @@ pub struct Resource {
 
 /// Returns the HA resources by VMID. Empty if the file does not exist.
 pub fn resources(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
-    Ok(root.read_text(RESOURCES)?.map(|text| parse(&text)).unwrap_or_default())
+    Ok(root.read_text(RESOURCES)?.map_or_default(|text| parse(&text)))
 }
 
 /// How somebody has taken back a request to start a guest.

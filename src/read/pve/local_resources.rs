@@ -251,7 +251,9 @@ fn drive(file: &str, storages: &StorageConfig) -> Option<LocalResource> {
         return None;
     }
     let mut path = format!("{path}/images/{}", own_file(name));
-    if let Some(subvolume) = path.strip_suffix(".raw").filter(|_| other.storage_type == "btrfs") {
+    if let Some(subvolume) = path.strip_suffix(".raw")
+        && other.storage_type == "btrfs"
+    {
         path = format!("{subvolume}/disk.raw");
     }
     Some(LocalResource::File { path, volid: Some(volid), own: !other.shared })
@@ -413,7 +415,9 @@ pub fn lacks(
     let lack = |need: &Need| {
         let (mut severity, mut text) = judge.find(&need.what).err()?;
         // If Proxmox VE ignores the line, the guest starts without what the line asks for.
-        if let (Severity::Blocker, Some(doubt)) = (severity, &need.doubt) {
+        if severity == Severity::Blocker
+            && let Some(doubt) = &need.doubt
+        {
             severity = Severity::Warning;
             text += &format!("; but Proxmox VE may ignore this line: {doubt}");
         }
@@ -488,9 +492,8 @@ impl ResourceChecker<'_> {
             }
             LocalResource::Machine { arch, name, version } => {
                 let Some(all) = self.place.machines.get(arch) else { return Ok(()) };
-                let [oldest, newest] = [all.first(), all.last()].map(|it| {
-                    it.map(|(major, minor)| format!("{major}.{minor}")).unwrap_or_default()
-                });
+                let [oldest, newest] = [all.first(), all.last()]
+                    .map(|it| it.map_or_default(|(major, minor)| format!("{major}.{minor}")));
                 let text = format!(
                     "the guest needs {name}, but this node's QEMU has the versions {oldest} to \
                         {newest}"
@@ -536,8 +539,7 @@ impl ResourceChecker<'_> {
 
     fn mapped(&self, kind: MappedResource, id: &str) -> Result<(), Missing> {
         let mapped = self.place.mapped.get(&kind).map(known).transpose()?;
-        let entries =
-            mapped.and_then(|mapped| mapped.get(id)).map(Vec::as_slice).unwrap_or_default();
+        let entries = mapped.and_then(|mapped| mapped.get(id)).map_or_default(Vec::as_slice);
         let text =
             format!("the {} mapping '{id}' has no entry for {}", kind.word(), self.place.node);
         ensure(!entries.is_empty(), Severity::Blocker, text)?;
@@ -605,7 +607,7 @@ impl ResourceChecker<'_> {
 /// function.
 fn is_at(full: &str, configured: &str) -> bool {
     let configured = configured.trim();
-    let without_domain = full.strip_prefix("0000:").unwrap_or(full);
+    let without_domain = full.trim_prefix("0000:");
     !configured.is_empty()
         && (full.starts_with(configured) || without_domain.starts_with(configured))
 }

@@ -34,7 +34,7 @@ impl Mounts {
 /// `36 35 98:0 /root /at opts … - type source superopts` (proc_pid_mountinfo(5)).
 fn mount(line: &[u8]) -> Option<(String, bool)> {
     let mut fields = line.split(|&byte| byte == b' ');
-    let at = String::from_utf8_lossy(&unescaped(fields.nth(4)?)).into_owned();
+    let at = String::from_utf8_lossy_owned(unescaped(fields.nth(4)?));
     let kind = String::from_utf8_lossy(fields.skip_while(|field| *field != b"-").nth(1)?);
     let remote = REMOTE.contains(&kind.as_ref()) || kind.starts_with("fuse");
     Some((at, remote))

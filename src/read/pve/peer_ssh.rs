@@ -54,7 +54,7 @@ mod tests {
     fn ssh_is_called_as_proxmox_ve_calls_it() {
         let said = |root: &Root| {
             let address = "10.0.0.2".parse().unwrap();
-            command(root, "pve2", address, &["rbd-preflight", "check"], Duration::from_secs(60))
+            command(root, "pve2", address, &["rbd-preflight", "check"], Duration::from_mins(1))
                 .display()
         };
         let older = "ssh -e none -o BatchMode=yes -o HostKeyAlias=pve2 -o ConnectTimeout=10 \

@@ -133,7 +133,7 @@ fn first_line(script: &Path) -> Option<Vec<u8>> {
     let mut first = Vec::new();
     let file = std::fs::File::open(script).ok()?;
     BufReader::new(file.take(LONGEST_FIRST_LINE)).read_until(b'\n', &mut first).ok()?;
-    Some(first.strip_prefix(b"#!")?.strip_suffix(b"\n")?.to_vec())
+    Some(first.strip_circumfix(b"#!", b"\n")?.to_vec())
 }
 
 /// Returns the interpreter of a [`first_line`] if it certainly does not exist. To the kernel, a
@@ -194,13 +194,13 @@ fn disk(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Readin
         Some((id, storage, format!("{}/{}", storage.images.as_deref()?, own_file(name))))
     });
     let Some((id, storage, path)) = found.filter(|_| !volid.contains("..")) else { return Ok(()) };
-    if let Some(point) = &storage.mount_point {
-        if is_mounted(root, point) == Some(false) {
-            return Err(Reading::Known(format!(
-                "unable to activate storage '{id}' - directory is expected to be a mount point but \
+    if let Some(point) = &storage.mount_point
+        && is_mounted(root, point) == Some(false)
+    {
+        return Err(Reading::Known(format!(
+            "unable to activate storage '{id}' - directory is expected to be a mount point but \
                     is not mounted: '{point}'"
-            )));
-        }
+        )));
     }
     // A container's volume may be a directory (`subvol`).
     match stat(root, &path) {
@@ -343,12 +343,12 @@ pub fn locate(root: &Root, storages: &StorageConfig, volid: &str) -> anyhow::Res
     if !is_on_plugin(storages, volid) {
         return path(storages, volid).map_err(anyhow::Error::msg);
     }
-    let pvesm = Command::new("pvesm").args(["path", volid]).deadline(Duration::from_secs(60));
+    let pvesm = Command::new("pvesm").args(["path", volid]).deadline(Duration::from_mins(1));
     let outcome = process::ask(&pvesm)?.check()?;
     let printed = String::from_utf8_lossy(&outcome.stdout);
     // `pvesm` prints the real path, which includes `--root`.
     let real = Path::new(printed.lines().last().unwrap_or_default());
-    let within = real.strip_prefix(root.path("/")).unwrap_or(real);
+    let within = real.trim_prefix(root.path("/"));
     Ok(Path::new("/").join(within).display().to_string())
 }
 

@@ -532,7 +532,7 @@ mod tests {
     fn a_report_goes_by_the_latest_tasks_whatever_the_clock_said() {
         let latest = |root: &Root| {
             let tasks =
-                Tasks::latest_at(root, Duration::from_secs(600), Duration::from_secs(2_000_000));
+                Tasks::latest_at(root, Duration::from_mins(10), Duration::from_secs(2_000_000));
             let of_guest = tasks.latest_of(516).map(|task| task.begun.as_secs()).collect();
             (of_guest, begun(&tasks))
         };
@@ -707,7 +707,7 @@ mod tests {
     #[test]
     fn a_config_is_of_this_boot_only_if_its_date_fits_the_clock_of_this_boot() {
         let (_directory, root) = crate::testing::tree(&[("/100.conf", "")]);
-        let (file, year) = (root.path("/100.conf"), Duration::from_secs(365 * 86_400));
+        let (file, year) = (root.path("/100.conf"), Duration::from_hours(365 * 24));
         let is_new = |booted: Duration, written: Duration| {
             let config = std::fs::File::options().append(true).open(&file).unwrap();
             config.set_modified(UNIX_EPOCH + written).unwrap();

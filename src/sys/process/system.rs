@@ -56,7 +56,7 @@ impl Runner for System {
         let events = group.pump(command.stdin.clone())?;
         let mut output = Output::default();
         let deadline =
-            started.checked_add(command.deadline).unwrap_or(started + Duration::from_secs(86_400));
+            started.checked_add(command.deadline).unwrap_or(started + Duration::from_hours(24));
         let cut_off = || command.can_be_cut_off && shutdown::has_begun();
         let mut ended = group.collect(&events, &mut output, watch, (deadline, &cut_off))?;
         let timed_out = ended.is_none();
@@ -135,7 +135,9 @@ impl ProcessGroup {
             thread::Builder::new().spawn(move || pump(Stream::Stderr, pipe, &sender))?;
         }
         let pipe = self.child.stdin.take_if(|_| input.is_some());
-        if let (Some(mut pipe), Some(input)) = (pipe, input) {
+        if let Some(mut pipe) = pipe
+            && let Some(input) = input
+        {
             // Ignore write errors: a child need not read its input, and reports any problem itself.
             thread::Builder::new().spawn(move || drop(pipe.write_all(&input)))?;
         }
@@ -226,9 +228,7 @@ impl Output {
         let whole = self.stderr.get(cut..).unwrap_or_default();
         let text = masked(&printable(whole));
         let surplus = text.len().saturating_sub(STDERR_TAIL);
-        let begin =
-            (surplus..=text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or_default();
-        text[begin..].to_owned()
+        text[text.ceil_char_boundary(surplus)..].to_owned()
     }
 }
 

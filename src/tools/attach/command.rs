@@ -91,11 +91,12 @@ fn attach_guests(root: &Root, options: &Attach) -> Result<Exit> {
 /// Reads which guests the journal names and, with `--yes`, records them for all nodes.
 fn read_journal(root: &Root, manner: &ChangeOptions) -> JournaledGuests {
     let journaled = JournaledGuests::read(root);
-    if manner.yes && !manner.dry_run {
-        if let Err(error) = journaled.copy_to_records(root) {
-            let why = plain(&error_text(&error));
-            errln!("rbd-preflight: another node's timer may attach a detached guest again: {why}");
-        }
+    if manner.yes
+        && !manner.dry_run
+        && let Err(error) = journaled.copy_to_records(root)
+    {
+        let why = plain(&error_text(&error));
+        errln!("rbd-preflight: another node's timer may attach a detached guest again: {why}");
     }
     journaled
 }

@@ -285,6 +285,7 @@ mod tests {
     use super::*;
     use AttachDecision::{Change, Nothing, Refuse, Skip};
     use AttachStep::{Delete, Forget, Moved};
+    use std::assert_matches;
 
     const OURS: &str = "local:snippets/rbd-preflight";
     const OLD: &str = "local:snippets/old.sh";
@@ -370,9 +371,7 @@ mod tests {
             let expected = [attached.clone(), detached.clone(), attached, detached];
             assert_eq!(steps, expected, "{facts:?}");
         }
-        assert!(
-            matches!(&decisions(&facts(Some(WITH_OLD)))[0], Nothing(said) if said.contains(OLD))
-        );
+        assert_matches!(&decisions(&facts(Some(WITH_OLD)))[0], Nothing(said) if said.contains(OLD));
     }
 
     /// The script would run as root.
@@ -384,7 +383,7 @@ mod tests {
         assert_eq!(detached, Change(vec![set(OLD), Moved]));
         for decision in [all_attached, all_detached] {
             let told = |why: &str| why.contains(OLD) && why.contains("rm /etc/pve");
-            assert!(matches!(&decision, Refuse(why) if told(why)), "{decision:?}");
+            assert_matches!(&decision, Refuse(why) if told(why));
         }
     }
 
@@ -427,7 +426,7 @@ mod tests {
         let decide = |facts: &AttachFacts| attach_if_new(facts, "local", &all);
         assert_eq!(decide(&facts(None)), Change(vec![set(OURS)]));
         assert_eq!(decide(&facts(Some(OLD))), Change(vec![set(WITH_OLD)]));
-        assert!(matches!(decide(&facts(Some(ON_NAS))), Nothing(_)), "somebody chose that storage");
+        assert_matches!(decide(&facts(Some(ON_NAS))), Nothing(_), "somebody chose that storage");
         for left_out in [
             AttachFacts { recorded: Ok(Same::Yes), ..facts(None) },
             AttachFacts { recorded: Ok(Same::Unknown), ..facts(None) },
@@ -438,7 +437,7 @@ mod tests {
             AttachFacts { forbidden_by: Some("config.yaml:1".to_owned()), ..facts(None) },
             AttachFacts { has_rbd: false, ..facts(None) },
         ] {
-            assert!(matches!(decide(&left_out), Skip(_)), "{left_out:?}");
+            assert_matches!(decide(&left_out), Skip(_), "{left_out:?}");
         }
     }
 }

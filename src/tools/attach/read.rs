@@ -138,5 +138,5 @@ fn unseen_disks(guest: &Guest) -> Option<String> {
 /// Reads which of a guest's disks pause it at an I/O error.
 pub fn read_pausing(root: &Root, guest: &Guest) -> Result<WerrorSetting> {
     let config = find_guest(root, guest.vmid)?.map(|file| file.read(root)).transpose()?;
-    Ok(config.map(|config| WerrorSetting::read(guest, &config)).unwrap_or_default())
+    Ok(config.map_or_default(|config| WerrorSetting::read(guest, &config)))
 }

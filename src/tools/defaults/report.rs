@@ -57,11 +57,11 @@ fn block(place: &UserDefaults, kernel: &KernelFacts, width: Option<usize>) -> St
     if let Some(failure) = cluster_failure {
         row("but", format!("the cluster did not answer: {failure}"));
     }
-    if let DefaultSource::File(line) = &place.source {
-        if misread(line, &place.seen) {
-            let value = &line.value;
-            row("but", format!("Ceph does not understand `{value}` and uses its built-in default"));
-        }
+    if let DefaultSource::File(line) = &place.source
+        && misread(line, &place.seen)
+    {
+        let value = &line.value;
+        row("but", format!("Ceph does not understand `{value}` and uses its built-in default"));
     }
     if place.connection.mon_host.is_some() {
         row("to change", format!("edit {}: this is a different cluster", place.conf));

@@ -31,7 +31,7 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
     };
     let not_found = not_found(root).map(|(why, command)| format!("{why}: {command}"));
     let settings = load_settings(root);
-    let general = settings.as_ref().map(Settings::general).unwrap_or_default();
+    let general = settings.as_ref().map_or_default(Settings::general);
     let facts = gather(root, not_found, &elsewhere, &general, settings.as_ref().ok())?;
     let files = [CLUSTER_FILE, NODE_FILE].into_iter().filter(|file| root.path(file).exists());
     let switched_off = settings.as_ref().ok().and_then(Settings::switched_off);

@@ -86,7 +86,7 @@ pub fn gather(
     let guests = guests(root, &node, &config);
     let snippets = snippets(root, &config, &guests);
     let names: Vec<String> = asked(&guests).into_iter().collect();
-    let elsewhere = || config.as_ref().map(|config| elsewhere(config, &names)).unwrap_or_default();
+    let elsewhere = || config.as_ref().map_or_default(|config| elsewhere(config, &names));
     let ask = || match &config {
         Ok(config) => {
             let mut storages = ask_storages(root, &node, config, settings);
@@ -532,7 +532,7 @@ fn qemus(root: &Root, guests: &Reading<Vec<Result<Guest, (u32, String)>>>) -> Qe
 fn pausing(root: &Root, guest: &Guest) -> Option<PausingFacts> {
     let WerrorSetting { set, missing, .. } = werror(root, guest)?;
     let started_drives =
-        qemu_command(root, guest.vmid).map(|command| started_drives(&command)).unwrap_or_default();
+        qemu_command(root, guest.vmid).map_or_default(|command| started_drives(&command));
     (!guest.template && set.len() + missing.len() > 0).then(|| PausingFacts {
         vmid: guest.vmid,
         set: !set.is_empty(),

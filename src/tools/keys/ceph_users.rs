@@ -169,7 +169,7 @@ fn in_json(mut command: Value) -> String {
 /// The user has `allow *` on the monitors, as client.admin has.
 fn has_all_rights(cluster: &Cluster, user: &str) -> bool {
     let caps = caps::ask(cluster, user).unwrap_or_default();
-    let mon = caps.0.get("mon").map_or("", String::as_str);
+    let mon = caps.0.get("mon").map_or_default(String::as_str);
     grants(mon).any(|grant| words(grant) == ["allow", "*"])
 }
 

@@ -352,6 +352,7 @@ mod tests {
     use crate::tools::keys::ceph_users::{ClusterUsers, Fingerprints};
     use crate::tools::keys::facts::nodes::{Answers, NodeUse};
     use crate::tools::keys::facts::silent::{SilentCause, SilentDisk};
+    use std::assert_matches;
 
     fn client(user: &str, number: u64, host: &str) -> ConnectedClient {
         let (user, host) = (user.to_owned(), Some(host.to_owned()));
@@ -410,9 +411,9 @@ mod tests {
         assert_eq!(earlier(&facts(known(&[old]), vec![])), UserState::InUse, "some program");
         let nobodys = facts(known(&own), vec![disk(100, "bb", &[9])]);
         let by_guest = |why: &str| why.contains("guest 100");
-        assert!(matches!(earlier(&nobodys), UserState::Unknown { why } if by_guest(&why)));
+        assert_matches!(earlier(&nobodys), UserState::Unknown { why } if by_guest(&why));
         let unasked = facts(Reading::Unknown(Failure::new("ask", "no")), vec![]);
-        assert!(matches!(earlier(&unasked), UserState::Unknown { .. }));
+        assert_matches!(earlier(&unasked), UserState::Unknown { .. });
 
         let mut shared = facts(known(&[]), vec![]);
         shared.files = vec![("/etc/ceph/backup.keyring".to_owned(), "vms".to_owned())];
@@ -465,12 +466,12 @@ mod tests {
             assert_eq!(earlier(&facts), unknown, "{:?}", facts.silent);
         }
         facts.silent = vec![silent(Some("aa"), Some(4))];
-        assert!(matches!(earlier(&facts), UserState::Unused { .. }), "it has a session of its own");
+        assert_matches!(earlier(&facts), UserState::Unused { .. }, "it has a session of its own");
         facts.silent = vec![silent(Some("bb"), None)];
         if let Reading::Known(users) = &mut facts.storages[1].users {
             users.fsid = "g".to_owned();
         }
-        assert!(matches!(earlier(&facts), UserState::Unused { .. }), "of another cluster");
+        assert_matches!(earlier(&facts), UserState::Unused { .. }, "of another cluster");
     }
 
     #[test]
@@ -493,7 +494,7 @@ mod tests {
         assert_eq!(state(mapped("f", 9, None)), silent);
         for other in [mapped("f", 9, Some("x")), mapped("g", 9, Some("vms")), mapped("f", 4, None)]
         {
-            assert!(matches!(state(other), UserState::Unused { .. }));
+            assert_matches!(state(other), UserState::Unused { .. });
         }
     }
 

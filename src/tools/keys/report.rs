@@ -139,8 +139,8 @@ impl Page {
         }
         // A guest of an earlier user will switch to another user, and so to another key.
         let is_current = user_keys.state == UserState::Current;
-        if let Some(change) =
-            user_keys.change.as_ref().filter(|_| is_current || user_keys.guests == 0)
+        if let Some(change) = user_keys.change.as_ref()
+            && (is_current || user_keys.guests == 0)
         {
             self.change(&name, user_keys, change);
         }

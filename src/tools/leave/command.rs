@@ -43,9 +43,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// How long a node may take to answer.
-const NODE_LIMIT: Duration = Duration::from_secs(120);
+const NODE_LIMIT: Duration = Duration::from_mins(2);
 /// How long `pvesh` may take to list the cluster's tasks. It is slow to load on a busy node.
-const TASKS_LIMIT: Duration = Duration::from_secs(120);
+const TASKS_LIMIT: Duration = Duration::from_mins(2);
 /// The timeout for each of the two Ceph queries.
 const CEPH_LIMIT: Duration = Duration::from_secs(20);
 /// How many nodes are asked at a time.
@@ -223,7 +223,7 @@ fn survey_node(
     let quorum = quorum(root, node, &away, &members, deadline.left()).into();
     let has_guests = rows.iter().any(|row| row.guest.node == node);
     let migrations = tasks.map(|tasks| find_migrations(&tasks, node, has_guests, &members));
-    let bulk_migrations = migrations.as_ref().map(|it| it.bulk.clone()).unwrap_or_default();
+    let bulk_migrations = migrations.as_ref().map_or_default(|it| it.bulk.clone());
     // If HA's state cannot be read, that is reported for each of its guests.
     let plans = ha.clone().unwrap_or_default();
     let fates =

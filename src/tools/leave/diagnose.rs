@@ -428,8 +428,9 @@ fn tied(survey: &LeaveSurvey) -> Vec<LeaveReason> {
         let ready = others.iter().filter(is_ready).map(|(column, _)| &column.node);
         let ready: Vec<&String> = ready.collect();
         let most = ready.iter().filter_map(|node| Some((*free.get(*node)?, *node))).max();
-        if let (true, Some(failure)) =
-            (row.guest.ha && !ready.is_empty(), survey.maintenance.failure())
+        if row.guest.ha
+            && !ready.is_empty()
+            && let Some(failure) = survey.maintenance.failure()
         {
             return Some(about(row, Why::Unknown(format!("where HA could move it: {failure}"))));
         }
@@ -512,6 +513,7 @@ mod tests {
     use crate::tools::rehearse::diagnose::ReportedFinding;
     use Verdict::{Blocked, Ready, Unknown};
     use serde_json::{from_value, json};
+    use std::assert_matches;
 
     const GIB: u64 = 1 << 30;
 
@@ -674,7 +676,7 @@ mod tests {
         let perhaps = Why::Unknown("whether it runs; scsi0 would freeze".to_owned());
         assert!(why(None, stalls(Reading::Known(true))).contains(&(Some(100), perhaps)));
         let failure = Reading::Unknown(Failure::errno("look where rbd/x is", 110));
-        assert!(matches!(why(Some(true), stalls(failure))[1], (Some(100), Why::Unknown(_))));
+        assert_matches!(why(Some(true), stalls(failure))[1], (Some(100), Why::Unknown(_)));
     }
 
     #[test]

@@ -379,7 +379,9 @@ fn ok_to_stop(
 fn pools(groups: &BTreeSet<String>, known: Vec<RawPool>) -> BTreeMap<i64, Stopped> {
     let mut pools: BTreeMap<i64, Stopped> = BTreeMap::new();
     for (pool, group) in groups.iter().filter_map(|id| id.split_once('.')) {
-        if let (Ok(pool), Ok(group)) = (pool.parse(), u32::from_str_radix(group, 16)) {
+        if let Ok(pool) = pool.parse()
+            && let Ok(group) = u32::from_str_radix(group, 16)
+        {
             pools.entry(pool).or_default().groups.insert(group);
         }
     }
@@ -416,7 +418,9 @@ impl OkToStop {
             let prefix = header.object_prefix()?;
             let data_pool = header.data_pool()?;
             let own = self.pools.get(&pool.id());
-            if let Some(own) = own.filter(|_| snapshot == HEAD) {
+            if let Some(own) = own
+                && snapshot == HEAD
+            {
                 let features = header.features(HEAD)?;
                 // The journal's objects change all the time.
                 let journal = features.contains(Features::JOURNALING);

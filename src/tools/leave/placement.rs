@@ -22,14 +22,13 @@ fn rjenkins(text: &[u8]) -> u32 {
     let mut b = 0x9e37_79b9_u32;
     let mut c = 0_u32;
     let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |all, byte| all << 8 | u32::from(*byte));
-    let mut chunks = text.chunks_exact(12);
-    for chunk in &mut chunks {
+    let (chunks, rest) = text.as_chunks::<12>();
+    for chunk in chunks {
         a = a.wrapping_add(number(&chunk[..4]));
         b = b.wrapping_add(number(&chunk[4..8]));
         c = c.wrapping_add(number(&chunk[8..]));
         (a, b, c) = mix(a, b, c);
     }
-    let rest = chunks.remainder();
     let part =
         |from: usize| number(rest.get(from..).map_or(&[], |rest| &rest[..rest.len().min(4)]));
     // The lowest byte of the last word is reserved for the length.

@@ -192,7 +192,7 @@ fn counted(Away { node, why }: &Away) -> (&'static str, String) {
     let (name, why) = match why {
         Gone::Offline => ("offline", "it is offline".to_owned()),
         Gone::Reserved(at) => {
-            let at = at.map_or(String::new(), |at| format!(" at {}", shown(at)));
+            let at = at.map_or_default(|at| format!(" at {}", shown(at)));
             // A node that has just booted does not answer yet, and so keeps its reservation.
             let why = format!(
                 "its turn to go down was reserved{at}, and it is not known to have rebooted since"
@@ -223,7 +223,7 @@ fn sentence(LeaveReason { guest, why }: &LeaveReason) -> (&'static str, String) 
             ("osd-flag", "Ceph's flag `pause` is set, which stops all I/O".to_owned())
         }
         Why::Flag(BlockingFlag::NoDown(place)) => {
-            let place = place.as_ref().map_or(String::new(), |place| format!(" on {place}"));
+            let place = place.as_ref().map_or_default(|place| format!(" on {place}"));
             let effect = "so clients would keep waiting for the stopped OSDs";
             ("osd-flag", format!("Ceph's flag `nodown` is set{place}, {effect}"))
         }

@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 /// The timeout for QMP queries.
 const ANSWER: Duration = Duration::from_secs(10);
 /// The timeout for switching a disk to another device. QEMU copies no data for that.
-const SWAP: Duration = Duration::from_secs(60);
+const SWAP: Duration = Duration::from_mins(1);
 /// How long the guest may take to run again.
 const RESUME: Duration = Duration::from_secs(20);
 /// A request that is repeated and fails again pauses the guest within this time.
@@ -170,7 +170,9 @@ fn earlier(journal: &Journal, vmid: u32) -> Result<Vec<NewClient>> {
             clients.iter_mut().for_each(|client| client.resumed = true);
         }
         let target = serde_json::from_value(change.action["target"].clone());
-        if let (Some(dead), Ok(target)) = (change.before[DEAD].as_str(), target) {
+        if let Some(dead) = change.before[DEAD].as_str()
+            && let Ok(target) = target
+        {
             clients.push(NewClient { target, dead: dead.to_owned(), resumed: false });
         }
     }

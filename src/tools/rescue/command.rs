@@ -75,7 +75,7 @@ fn question(title: &str, status: &str, steps: &[RescueStep]) -> String {
 
 fn refused(session: &GuestSession, refusal: &RescueRefusal) -> anyhow::Error {
     let RescueRefusal { disk, why, instead } = refusal;
-    let disk = disk.as_ref().map(|disk| format!("{disk}: ")).unwrap_or_default();
+    let disk = disk.as_ref().map_or_default(|disk| format!("{disk}: "));
     let vmid = session.guest.vmid.to_string();
     let source = format!("rescue {vmid} --dry-run");
     let advice = match instead {

@@ -257,8 +257,8 @@ impl WatchService {
         let paused =
             qemus.iter().filter(|(_, it)| it.known().is_some_and(QemuFacts::is_paused_by_error));
         for (vmid, drives) in self.drives_with_images(paused.map(|(vmid, _)| *vmid).collect()) {
-            if let (Some(Reading::Known(qemu)), Some(failed)) =
-                (qemus.get_mut(&vmid), drives.failed())
+            if let Some(Reading::Known(qemu)) = qemus.get_mut(&vmid)
+                && let Some(failed) = drives.failed()
             {
                 qemu.failed = failed;
             }

@@ -52,7 +52,7 @@ struct Clients {
 
 /// How long to wait for a worker before a new connection is made. All of Ceph's own timeouts have
 /// passed long before; a call that does not return by then never does.
-const GIVEN_UP: Duration = Duration::from_secs(600);
+const GIVEN_UP: Duration = Duration::from_mins(10);
 
 /// A cluster connection that is opened on first use and reopened after a failure.
 pub struct PersistentConnection {

@@ -57,7 +57,10 @@ pub unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, length: size_t) 
         let next: Write = std::mem::transmute(dlsym(RTLD_NEXT, c"write".as_ptr()));
         next(fd, bytes, length)
     };
-    if let (2, Ok(text), 1..) = (fd, std::env::var("FAULT_AFTER"), length) {
+    if fd == 2
+        && length > 0
+        && let Ok(text) = std::env::var("FAULT_AFTER")
+    {
         // SAFETY: the caller has passed that many bytes.
         let bytes = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), length) };
         if String::from_utf8_lossy(bytes).contains(&text) {

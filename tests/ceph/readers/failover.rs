@@ -99,7 +99,7 @@ impl TwoNodes {
         node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n"));
         if recovery != Recovery::AfterAnotherStart {
             let resources = std::fs::File::open(node.path("/etc/pve/ha/resources.cfg")).unwrap();
-            resources.set_modified(failed - Duration::from_secs(3600)).unwrap();
+            resources.set_modified(failed - Duration::from_hours(1)).unwrap();
         }
     }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// After this long, TCP retransmits only every 100 to 120 s.
 const OUTAGE: Duration = Duration::from_secs(145);
-const ADVISED_WAIT: Duration = Duration::from_secs(300);
+const ADVISED_WAIT: Duration = Duration::from_mins(5);
 const ADVICE: &str = "until Ceph has been reachable for five minutes";
 
 /// Runs `ip rule` at both ends of the link.

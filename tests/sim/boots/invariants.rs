@@ -257,7 +257,9 @@ impl Machine {
         history.has_run_script_twice |= cause == Cause::ScriptRanTwice;
         history.was_refused_by_script |= cause == Cause::ScriptRefused;
         let mut counts = cause != Cause::Refused;
-        if let (Cause::CephAway { from, until }, true) = (cause, starter != Starter::Person) {
+        if let Cause::CephAway { from, until } = cause
+            && starter != Starter::Person
+        {
             let is_long = until >= from + SHORT_OUTAGE;
             // After HA has run it once, nobody looks after a start that fails before the hook.
             history.has_missed_ceph |= is_long && !history.has_ever_run;
@@ -523,7 +525,9 @@ impl Machine {
         if !plan.has_hook && (history.wish_before(begun).is_some() || history.has_run) {
             self.outcome.excuses.insert(excuses::NO_HOOK_TO_CALL_OFF);
         }
-        if let (None, Some(deferred_at)) = (self.outcome.delay, history.deferred_at) {
+        if self.outcome.delay.is_none()
+            && let Some(deferred_at) = history.deferred_at
+        {
             let served =
                 self.outages(vmid).iter().map(|outage| outage.end).filter(|end| *end <= now).max();
             let ready =

@@ -24,7 +24,7 @@ type Process<'a> = scheduler::Process<'a, Machine>;
 
 const USUAL_SEEDS: Range<u64> = 0..5000;
 /// All trouble is over long before this, and so is `late_start`.
-const HORIZON: Duration = Duration::from_secs(6000);
+const HORIZON: Duration = Duration::from_mins(100);
 
 fn play(scheduler: &mut Scheduler, seed: u64, is_traced: bool) -> Outcome {
     let scenario = Scenario::draw(seed);

@@ -148,7 +148,9 @@ impl Ceph {
     pub fn renew(&mut self, handle: Handle, now: Duration) {
         let is_open = self.is_open(handle);
         let is_it = |watch: &&mut Watch| watch.handle == handle && !watch.is_lost_for_good;
-        if let Some(watch) = self.watches.iter_mut().find(is_it).filter(|_| is_open) {
+        if let Some(watch) = self.watches.iter_mut().find(is_it)
+            && is_open
+        {
             self.images[handle.image].modified += u32::from(watch.lapses_at <= now);
             watch.lapses_at = NEVER;
         }

@@ -284,8 +284,8 @@ impl Tool<'_> {
         if matches!(mapped, Ok(()) | Err(ActionResult::Failed { errno: Some(_), .. })) {
             p.machine().maps_in_doubt.remove(&(self.node, image));
         }
-        if let Some((_, record)) =
-            p.machine().hosts[self.node].map_records.get_mut(&image).filter(|_| starts)
+        if let Some((_, record)) = p.machine().hosts[self.node].map_records.get_mut(&image)
+            && starts
         {
             record.end(&mapped.clone().err().unwrap_or(ActionResult::done()), date(p.time()));
         }

@@ -306,7 +306,8 @@ impl Cluster {
             return;
         };
         device.made_at = made_at;
-        if let (None, handle) = (made_at, device.handle) {
+        if made_at.is_none() {
+            let handle = device.handle;
             self.remove_device(host, handle);
         }
     }

@@ -924,7 +924,10 @@ impl Tool<'_> {
         let is_in_use = lock.is_some_and(|lock| lock.is_changing && lock.file.holder().is_some());
         let is_shared = cluster.naming(image).count() > 1;
         let record = cluster.ceph.images[image].records.features.as_ref();
-        if let Some(record) = record.filter(|_| is_in_use && is_shared) {
+        if let Some(record) = record
+            && is_in_use
+            && is_shared
+        {
             cluster.lost_records.insert(image, record.features);
         }
     }

@@ -69,7 +69,9 @@ impl Eyes {
                 .flat_map(|output| BufReader::new(output).lines())
                 .map_while(Result::ok)
             {
-                if let (Ok(look), Ok(mut known)) = (serde_json::from_str(&line), known.lock()) {
+                if let Ok(look) = serde_json::from_str(&line)
+                    && let Ok(mut known) = known.lock()
+                {
                     known.add(now(), &look);
                 }
             }

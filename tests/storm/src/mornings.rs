@@ -21,9 +21,9 @@ use std::io::{Error, Result};
 use std::time::Duration;
 
 /// Within so long a guest has to write once its data can be read and its turn has come.
-const IN_TIME: Duration = Duration::from_secs(60);
+const IN_TIME: Duration = Duration::from_mins(1);
 /// A guest that does not write by then is down.
-const DOWN: Duration = Duration::from_secs(120);
+const DOWN: Duration = Duration::from_mins(2);
 /// As many power cuts hit one cluster; then it is made anew. The seeds of one begin with the same
 /// digits.
 const OF_ONE_CLUSTER: u64 = 10;
@@ -202,7 +202,7 @@ fn morning(seed: u64, round: &Round, stage: &Stage, watch: &Watch, sum: &mut Sum
         HOSTS[late],
         HOSTS[never]
     ));
-    let booted = soon(Duration::from_secs(60), || {
+    let booted = soon(Duration::from_mins(1), || {
         stage.state().cluster.hosts.iter().all(|host| host.is_up())
     });
     if !booted {
@@ -212,17 +212,17 @@ fn morning(seed: u64, round: &Round, stage: &Stage, watch: &Watch, sum: &mut Sum
     if dice.once_in(2) {
         // Proxmox VE has to try the guests first.
         let waits = |guest: &Guest| !guest.ha && is_deferred(stage, guest.vmid);
-        soon(Duration::from_secs(60), || round.guests.iter().any(waits));
+        soon(Duration::from_mins(1), || round.guests.iter().any(waits));
         std::thread::sleep(PAUSE);
         decided = decide(dice, round, stage);
         say(&format!("an administrator has decided about {} guests", decided.len()));
     }
     std::thread::sleep(Duration::from_secs(by.into()));
     bring_back(stage, late, &late_osd)?;
-    let is_back = soon(Duration::from_secs(120), is_readable) || {
+    let is_back = soon(Duration::from_mins(2), is_readable) || {
         // People do that where a daemon waits for ever.
         stage.restart_ceph();
-        soon(Duration::from_secs(120), is_readable)
+        soon(Duration::from_mins(2), is_readable)
     };
     if !is_back {
         return Err(Error::other("the data cannot be read again"));
@@ -283,7 +283,7 @@ fn morning(seed: u64, round: &Round, stage: &Stage, watch: &Watch, sum: &mut Sum
     let waited = (readable - cut).as_secs();
     say(&format!("readable after {waited} s; the guests wrote after: {}", told.join(", ")));
     bring_back(stage, never, &never_osd)?;
-    if !stage.wait_for_ceph(Duration::from_secs(180)) {
+    if !stage.wait_for_ceph(Duration::from_mins(3)) {
         return Err(Error::other("Ceph does not become whole"));
     }
     for vmid in decided.keys() {
@@ -309,7 +309,7 @@ fn restart(round: &Round, stage: &Stage, watch: &Watch, cut: Duration) -> Result
             stage.tell(host, &["qm", "start", &vmid]);
         }
     }
-    if soon(Duration::from_secs(120), || down().next().is_none()) {
+    if soon(Duration::from_mins(2), || down().next().is_none()) {
         Ok(())
     } else {
         Err(Error::other("a guest does not start by hand either"))

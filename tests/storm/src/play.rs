@@ -66,15 +66,15 @@ pub fn play(round: &Round, with_tool: bool) -> Result<(Story, Vec<String>)> {
     let eyes = Eyes::open(&repo().join("tests/storm/eyes.py"))?;
     let stage = Stage::new(cluster, round.spare_off, with_tool);
     let story = watched(round, &stage, |watch| tell(round, &stage, watch, &eyes));
-    let said = stage.said.lock().map(|said| said.clone()).unwrap_or_default();
-    let fenced = eyes.seen.lock().map(|seen| seen.fenced.clone()).unwrap_or_default();
-    let own = stage.fenced.lock().map(|own| own.clone()).unwrap_or_default();
-    let cuts = stage.cuts.lock().map(|cuts| cuts.clone()).unwrap_or_default();
+    let said = stage.said.lock().map_or_default(|said| said.clone());
+    let fenced = eyes.seen.lock().map_or_default(|seen| seen.fenced.clone());
+    let own = stage.fenced.lock().map_or_default(|own| own.clone());
+    let cuts = stage.cuts.lock().map_or_default(|cuts| cuts.clone());
     let lived = |fenced: &Fenced| !own.contains(&fenced.client) && !fenced.had_no_power(&cuts);
     let fenced = fenced.into_iter().filter(lived);
     let fenced = fenced.map(|one| format!("{}, which had {} open", one.client, one.image));
     let fenced = fenced.collect();
-    let mut crashed = stage.crashed.lock().map(|crashed| crashed.clone()).unwrap_or_default();
+    let mut crashed = stage.crashed.lock().map_or_default(|crashed| crashed.clone());
     crashed.extend(HOSTS.iter().flat_map(|host| crashed_units(host)));
     story.map(|story| (Story { fenced, crashed, ..story }, said))
 }
@@ -210,7 +210,7 @@ fn tell(round: &Round, stage: &Stage, watch: &Watch, eyes: &Eyes) -> Result<Stor
             });
         }
     });
-    let calm = soon(Duration::from_secs(120), || {
+    let calm = soon(Duration::from_mins(2), || {
         let state = stage.state();
         let hosts = state.cluster.hosts.iter().zip(&state.conditions);
         hosts.clone().all(|(host, condition)| condition.is_calm(host)) && state.manager.is_calm()
@@ -245,7 +245,9 @@ fn tell(round: &Round, stage: &Stage, watch: &Watch, eyes: &Eyes) -> Result<Stor
             guest.vmid,
             up.map_or("down".to_owned(), |away| format!("up, after {away:.0?} away"))
         ));
-        if let (None, Some(host)) = (up, stage.node_of(guest.vmid)) {
+        if up.is_none()
+            && let Some(host) = stage.node_of(guest.vmid)
+        {
             let last = format!(
                 "f=$(ls -t /var/log/pve/tasks/*/*:qmstart:{}:* | head -n 1); tail -n 4 \"$f\"",
                 guest.vmid
@@ -253,8 +255,7 @@ fn tell(round: &Round, stage: &Stage, watch: &Watch, eyes: &Eyes) -> Result<Stor
             let ran = stage.run(host, &["sh", "-c", &last]);
             say(&format!(
                 "  its last start: {}",
-                ran.map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned())
-                    .unwrap_or_default()
+                ran.map_or_default(|ran| String::from_utf8_lossy(&ran.stdout).into_owned())
             ));
         }
         let was_locked = unlock(stage, guest.vmid);
@@ -276,14 +277,14 @@ fn tell(round: &Round, stage: &Stage, watch: &Watch, eyes: &Eyes) -> Result<Stor
     for guest in &round.guests {
         stop(stage, guest.vmid);
     }
-    let changed = eyes.seen.lock().map(|seen| seen.changed.clone()).unwrap_or_default();
+    let changed = eyes.seen.lock().map_or_default(|seen| seen.changed.clone());
     left_behind(round, stage, &changed, &mut story);
-    let writes = watch.guests.lock().map(|guests| guests.clone()).unwrap_or_default();
+    let writes = watch.guests.lock().map_or_default(|guests| guests.clone());
     for guest in &mut story.guests {
         guest.lost = lost(guest.vmid)?;
         guest.writes = writes.get(&guest.vmid).cloned().unwrap_or_default();
     }
-    story.promises = stage.promises.lock().map(|promises| promises.clone()).unwrap_or_default();
+    story.promises = stage.promises.lock().map_or_default(|promises| promises.clone());
     Ok(story)
 }
 
@@ -291,8 +292,7 @@ fn tell(round: &Round, stage: &Stage, watch: &Watch, eyes: &Eyes) -> Result<Stor
 fn unlock(stage: &Stage, vmid: u32) -> bool {
     let Some(host) = stage.node_of(vmid) else { return false };
     let vmid = vmid.to_string();
-    let config =
-        stage.run(host, &["qm", "config", &vmid]).map(|ran| ran.stdout).unwrap_or_default();
+    let config = stage.run(host, &["qm", "config", &vmid]).map_or_default(|ran| ran.stdout);
     let left = ["backup", "clone", "migrate"].map(|lock| format!("lock: {lock}"));
     let was_locked =
         String::from_utf8_lossy(&config).lines().any(|line| left.iter().any(|lock| lock == line));
@@ -372,8 +372,7 @@ fn ask_and_start(stage: &Stage, guest: &mut judge::Guest, is_up: &dyn Fn(u32) ->
             "HA did not start it".to_owned()
         } else {
             let ran = stage.tell(host, &["qm", "start", &vmid]);
-            ran.map(|ran| String::from_utf8_lossy(&ran.stderr).trim().to_owned())
-                .unwrap_or_default()
+            ran.map_or_default(|ran| String::from_utf8_lossy(&ran.stderr).trim().to_owned())
         };
         let limit = if managed { scaled(300) } else { scaled(45) };
         if soon(limit, || is_up(guest.vmid)) { Ok(()) } else { Err(why) }
@@ -411,7 +410,7 @@ fn left_behind(round: &Round, stage: &Stage, changed: &BTreeSet<String>, story: 
     let mut left = |what: String| story.left_behind.push(what);
     let history = |host| {
         let ran = stage.run(host, &["rbd-preflight", "history", "--json"]);
-        ran.map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned()).unwrap_or_default()
+        ran.map_or_default(|ran| String::from_utf8_lossy(&ran.stdout).into_owned())
     };
     let history: String = if changed.is_empty() || !stage.with_tool {
         String::new()
@@ -469,8 +468,7 @@ fn left_behind(round: &Round, stage: &Stage, changed: &BTreeSet<String>, story: 
         let processes = "for p in /proc/[0-9]*; do c=$(tr '\\0' ' ' <$p/cmdline 2>/dev/null); case \
             $c in *rbd-preflight*|rbd\\ *) echo $c;; esac; done";
         let ran = stage.run(host, &["sh", "-c", processes]);
-        let said =
-            ran.map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned()).unwrap_or_default();
+        let said = ran.map_or_default(|ran| String::from_utf8_lossy(&ran.stdout).into_owned());
         for process in
             said.lines().filter(|line| !line.contains("/proc/[0-9]") && !line.contains(" watch"))
         {

@@ -256,7 +256,7 @@ impl Stage {
         let mut line = vec!["timeout", "--foreground", "-s", "KILL", &limit, "rbd-preflight"];
         line.extend(words.iter().map(String::as_str));
         if self.with_tool {
-            let said = self.tell(host, &line).map(|ran| ran.stdout).unwrap_or_default();
+            let said = self.tell(host, &line).map_or_default(|ran| ran.stdout);
             let told =
                 if obeyed { advice::commands(&String::from_utf8_lossy(&said)) } else { vec![] };
             for command in told {
@@ -292,7 +292,7 @@ impl Stage {
         let away = scaled(150);
         self.state().conditions[host].power_off(Instant::now() + away);
         std::thread::sleep(away);
-        let back = self.wait_for_ceph(Duration::from_secs(60));
+        let back = self.wait_for_ceph(Duration::from_mins(1));
         say(&format!(
             "{} is back from its reboot{}",
             HOSTS[host],

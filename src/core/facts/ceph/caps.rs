@@ -28,7 +28,7 @@ const SERVICES: [&str; 4] = ["mon", "osd", "mgr", "mds"];
 /// Whether the caps allow `osd blocklist add` of a client's address. `None`: a grant is bound to a
 /// network, or of a form that is not known here, and nothing else allows it.
 pub fn may_blocklist(caps: &Caps) -> Option<bool> {
-    let mon = caps.0.get("mon").map_or("", String::as_str);
+    let mon = caps.0.get("mon").map_or_default(String::as_str);
     let grants: Vec<Option<u8>> = grants(mon).map(|grant| allows(&words(grant))).collect();
     let allowed = grants.iter().flatten().fold(0, |all, one| all | one);
     match allowed == BLOCKLIST {
@@ -138,8 +138,7 @@ pub fn template_remark(user: &str) -> String {
 }
 
 pub fn pool_grant(pool: &str, namespace: Option<&str>) -> String {
-    let namespace =
-        namespace.map(|name| format!(" namespace={}", cap_word(name))).unwrap_or_default();
+    let namespace = namespace.map_or_default(|name| format!(" namespace={}", cap_word(name)));
     format!("profile rbd pool={}{namespace}", cap_word(pool))
 }
 
@@ -229,7 +228,7 @@ pub(super) fn access(letters: &str) -> Option<u8> {
 fn adds(conditions: &[&str]) -> bool {
     const CLIENT: [&str; 3] = ["addr", "regex", "^[^/]+/[0-9]+$"];
     let Some((with, rest)) = conditions.split_first() else { return true };
-    let rest = rest.strip_prefix(&["blocklistop", "add"]).unwrap_or(rest);
+    let rest = rest.trim_prefix(&["blocklistop", "add"]);
     *with == "with" && (rest.is_empty() || rest == CLIENT)
 }
 

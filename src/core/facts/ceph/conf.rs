@@ -81,7 +81,7 @@ pub fn with_setting(text: &str, section: &str, option: &str, value: &str) -> Str
             let gap = if text.trim().is_empty() { "" } else { end };
             // Indent like the file's other settings.
             let first = all.iter().find(|line| matches!(line.kind, SectionType::Option { .. }));
-            let indent = first.map_or("", |line| indent(&text[line.bytes.clone()]));
+            let indent = first.map_or_default(|line| indent(&text[line.bytes.clone()]));
             format!("{text}{lead}{gap}[{section}]{end}{indent}{setting}{end}")
         }
     }
@@ -273,7 +273,7 @@ fn kind(content: &str, section: &mut String) -> SectionType {
 }
 
 fn unquoted(value: &str) -> &str {
-    let within = |quote: char| value.strip_prefix(quote)?.strip_suffix(quote);
+    let within = |quote: char| value.strip_circumfix(quote, quote);
     within('"').or_else(|| within('\'')).unwrap_or(value)
 }
 

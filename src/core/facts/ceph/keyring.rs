@@ -176,13 +176,14 @@ fn key_type(value: &str) -> Result<u16, &'static str> {
     }
     // Selecting a key with a double click misses the `=` padding.
     let whole = value.split_whitespace().next().unwrap_or_default().len();
-    if whole % 4 != 0 && whole < coded.len().next_multiple_of(4) {
+    if !whole.is_multiple_of(4) && whole < coded.len().next_multiple_of(4) {
         return Err(CUT_OFF);
     }
     let sixbits: Option<Vec<u32>> = coded.bytes().map(sixbit).collect();
     let sixbits = sixbits.ok_or("its key is not base64")?;
     let length = sixbits.len() * 3 / 4;
-    let header: Vec<u8> = sixbits.chunks_exact(4).take(HEADER / 3).flat_map(decoded).collect();
+    let (groups, _) = sixbits.as_chunks::<4>();
+    let header: Vec<u8> = groups.iter().take(HEADER / 3).flat_map(decoded).collect();
     let &[low, high, .., length_low, length_high] = header.as_slice() else { return Err(CUT_OFF) };
     let number = u16::from_le_bytes([low, high]);
     let secret = u16::from_le_bytes([length_low, length_high]);
@@ -211,7 +212,7 @@ fn sixbit(character: u8) -> Option<u32> {
     Some(value.into())
 }
 
-fn decoded(four: &[u32]) -> [u8; 3] {
+fn decoded(four: &[u32; 4]) -> [u8; 3] {
     let [_, first, second, third] =
         four.iter().fold(0, |all, sixbit| all << 6 | sixbit).to_be_bytes();
     [first, second, third]

@@ -115,7 +115,9 @@ impl fmt::Display for Protocol {
 impl fmt::Display for MonProbe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { address, asked, answer, goes_by, seen_as } = self;
-        if let (ProbeAnswer::Ceph(_), Some(own)) = (answer, goes_by) {
+        if let ProbeAnswer::Ceph(_) = answer
+            && let Some(own) = goes_by
+        {
             return write!(f, "{address} leads to a Ceph daemon whose own address is {own}");
         }
         match answer {

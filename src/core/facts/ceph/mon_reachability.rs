@@ -145,7 +145,7 @@ fn address_entry(entry: &str) -> Option<Vec<Host>> {
     if let Some(one) = address(entry) {
         return Some(vec![one]);
     }
-    let group = entry.strip_prefix('[')?.strip_suffix(']')?;
+    let group = entry.strip_circumfix('[', ']')?;
     entries(group).into_iter().map(address).collect()
 }
 
@@ -153,7 +153,7 @@ fn address(text: &str) -> Option<Host> {
     let (protocol, rest) = match text.split_at_checked(3) {
         Some(("v1:", rest)) => (Protocol::V1, rest),
         Some(("v2:", rest)) => (Protocol::V2, rest),
-        _ => (Protocol::Any, text.strip_prefix("any:").unwrap_or(text)),
+        _ => (Protocol::Any, text.trim_prefix("any:")),
     };
     let rest = rest.split('/').next().unwrap_or(rest);
     let bare = unbracketed(rest);
@@ -167,7 +167,7 @@ fn address(text: &str) -> Option<Host> {
 
 /// What is in brackets, or the text as it is.
 pub fn unbracketed(text: &str) -> &str {
-    text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text)
+    text.strip_circumfix('[', ']').unwrap_or(text)
 }
 
 /// Converts an address list to the format of `monhost` in Proxmox VE: ports only if non-default,

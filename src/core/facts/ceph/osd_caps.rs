@@ -18,7 +18,7 @@ pub struct PoolAndNamespace<'a> {
 
 /// Whether the caps allow all of `rights` in a pool and namespace; `None` if unknown.
 pub fn may(caps: &Caps, place: PoolAndNamespace<'_>, rights: u8) -> Option<bool> {
-    let osd = caps.0.get("osd").map_or("", String::as_str);
+    let osd = caps.0.get("osd").map_or_default(String::as_str);
     let mut certain = 0;
     let mut possible = 0;
     for grant in grants(osd) {

@@ -19,7 +19,7 @@ pub struct NoKeyForQemu {
 impl NoKeyForQemu {
     /// Returns the file that would have to hold the key.
     pub fn file(&self) -> &str {
-        self.found.as_ref().or(self.paths.first()).map_or("", String::as_str)
+        self.found.as_ref().or(self.paths.first()).map_or_default(String::as_str)
     }
 }
 

@@ -277,7 +277,7 @@ fn normal(option: &str, value: &str) -> OptionValue {
         }
         "fsid" => Ok(value.to_ascii_lowercase()),
         // `rbd` appends port 0.
-        "ip" => Ok(value.strip_suffix(":0").unwrap_or(value).to_owned()),
+        "ip" => Ok(value.trim_suffix(":0").to_owned()),
         _ => Ok(value.to_owned()),
     }
 }
@@ -314,6 +314,7 @@ fn difference(option: &str, ours: &str, theirs: &str) -> String {
 mod tests {
     use super::*;
     use crate::base::reading::Failure;
+    use std::assert_matches;
     use std::sync::LazyLock;
 
     static NOTHING: Reading<String> = Reading::Known(String::new());
@@ -435,7 +436,7 @@ mod tests {
         // `rbd` takes no blank before an option.
         let odd = "warp;warp=9;crc, rxbounce;rxbounce=1;norxbounce;mount_timeout=soon;nocrc=1";
         for odd in odd.split(';') {
-            assert!(matches!(map("").takes(&client(odd)), Sharing::Unknown(_)), "{odd}");
+            assert_matches!(map("").takes(&client(odd)), Sharing::Unknown(_), "{odd}");
             let other = client(&format!("{odd},notcp_nodelay"));
             assert!(is_no(&map("tcp_nodelay").takes(&other), "notcp"), "{odd}");
         }
@@ -468,7 +469,7 @@ mod tests {
             assert_eq!(named, Sharing::Yes);
         }
         for release in [unknown(), known("tentacle")] {
-            assert!(matches!(takes(&release, "", ""), Sharing::Unknown(_)));
+            assert_matches!(takes(&release, "", ""), Sharing::Unknown(_));
             assert!(is_no(&takes(&release, "", "rxbounce"), "rxbounce"));
             let named = takes(&release, "ms_mode=legacy", "");
             assert_eq!(named, Sharing::Yes, "nothing is left to the release");

@@ -66,8 +66,7 @@ impl fmt::Display for ProtocolFeatures {
         let is_missing = |bit: &u8| self.0 & 1 << bit != 0;
         let known = TABLE.iter().filter(|(bit, ..)| is_missing(bit)).map(
             |(bit, name, demanded_by, since)| {
-                let since =
-                    since.map(|since| format!(", Linux {since} and later")).unwrap_or_default();
+                let since = since.map_or_default(|since| format!(", Linux {since} and later"));
                 format!("{name} (bit {bit}{since}): demanded by {demanded_by}")
             },
         );

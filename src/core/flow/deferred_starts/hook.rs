@@ -111,10 +111,8 @@ fn start_at_boot<R>(
     check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
     let StartAttempt { vmid, has_script_run, .. } = attempt;
-    if !has_script_run {
-        if let StartOrder::Behind { first, reason } = read_start_order(world, vmid) {
-            return defer_behind(world, vmid, first, &reason, check);
-        }
+    if !has_script_run && let StartOrder::Behind { first, reason } = read_start_order(world, vmid) {
+        return defer_behind(world, vmid, first, &reason, check);
     }
     let mut last = check(Patience::Brief);
     let Some(mut reason) = last.disks.reason().map(str::to_owned) else {
@@ -284,10 +282,10 @@ fn start_by_service<R>(
     check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
     // Another guest's hookscript may start this one, and pass the service's environment on.
-    if let Ok(ledger) = world.node().ledger() {
-        if !ledger.entries.contains_key(&vmid) {
-            return ordinary_start(check);
-        }
+    if let Ok(ledger) = world.node().ledger()
+        && !ledger.entries.contains_key(&vmid)
+    {
+        return ordinary_start(check);
     }
     if let Confirmation::Refused(answer) = confirm_start(world, vmid) {
         return answer;

@@ -80,7 +80,9 @@ impl NodeReading {
         // backup locks the guest first.
         let later = reader.guests()?;
         for (vmid, guest) in &mut node.guests {
-            if let (None, Some(later)) = (guest.lock, later.get(vmid)) {
+            if guest.lock.is_none()
+                && let Some(later) = later.get(vmid)
+            {
                 guest.lock = later.lock;
             }
         }
@@ -363,10 +365,11 @@ fn presumed_starter(ledger: &Ledger, task: &TaskFacts) -> Starter {
     if task.status == TaskStatus::Done {
         return Starter::Person;
     }
-    if let Some(asked) = ledger.asked {
-        if task.begun >= asked && !has_bulk_start(ledger, Starter::Deferred, asked) {
-            return Starter::Deferred;
-        }
+    if let Some(asked) = ledger.asked
+        && task.begun >= asked
+        && !has_bulk_start(ledger, Starter::Deferred, asked)
+    {
+        return Starter::Deferred;
     }
     if !ledger.is_start_all_over && !has_bulk_start(ledger, Starter::Boot, Duration::ZERO) {
         return Starter::Boot;

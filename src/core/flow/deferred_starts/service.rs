@@ -13,7 +13,7 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Root gets a mail once guests have been waiting for this long. If only their reason changes, the
 /// log repeats it no more often either.
-const LONG_WAIT: Duration = Duration::from_secs(300);
+const LONG_WAIT: Duration = Duration::from_mins(5);
 /// A check that takes this long has waited for Ceph. Proxmox VE's shortest timeout for Ceph is 5 s.
 const SLOW_CHECK: Duration = Duration::from_secs(4);
 

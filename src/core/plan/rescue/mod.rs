@@ -522,7 +522,9 @@ fn allowed(scene: &Scene<'_>, dead: &DeadDisk) -> Result<(), RescueRefusal> {
     if dead.fresh.is_empty() {
         lock_can_be_broken(scene, disk, dead.drive)?;
     }
-    if let (false, Some((mapping, _))) = (dead.by_rescue, dead.fresh.first()) {
+    if !dead.by_rescue
+        && let Some((mapping, _)) = dead.fresh.first()
+    {
         let why = format!(
             "/dev/rbd{} was mapped by somebody else, who may have written \
                 since",

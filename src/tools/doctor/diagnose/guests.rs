@@ -264,7 +264,7 @@ fn pausing(facts: &DoctorFacts) -> Option<DoctorCheck> {
     let name = "pause-on-error";
     let caches = write_caches::warning(&facts.cached);
     let has_cache = facts.cached.iter().any(|disk| disk.doubt.is_certain());
-    if let Some(detail) = caches.clone().filter(|_| has_cache) {
+    if has_cache && let Some(detail) = caches.clone() {
         return Some(DoctorCheck::warn(name, detail).remedy(&Advice::TurnCachesOff));
     }
     let partly = those(|guest| guest.set && guest.missing);

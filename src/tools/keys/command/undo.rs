@@ -57,7 +57,8 @@ pub fn undo(root: &Root, run: &JournaledRun, options: &cli::UndoOptions) -> Resu
         },
     };
     let manner = ChangeOptions { dry_run: options.dry_run, yes: options.yes, json: false };
-    if let Some(run) = plan.carry_out(&manner)?.filter(|_| switches) {
+    let run = plan.carry_out(&manner)?;
+    if switches && let Some(run) = run {
         print_follow_up(&storage, &run, storage.users().is_ok_and(|it| it.administrator.is_some()));
     }
     Ok(Some(Exit::Ready))

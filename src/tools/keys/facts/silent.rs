@@ -92,7 +92,7 @@ fn by_image(
     }
     let silent = |why: String| SilentCause::Disk { why, until: HEARD.to_owned() };
     if let Some(owner) = owner_without_watch(disk)
-        .filter(|_| lock_owner_liveness(survey, disk) != Some(LockOwnerLiveness::Fenced))
+        && lock_owner_liveness(survey, disk) != Some(LockOwnerLiveness::Fenced)
     {
         let number = owner.client.strip_prefix("client.").and_then(|number| number.parse().ok());
         let who = format!("{} at {}", owner.client, owner.address);
@@ -132,7 +132,7 @@ fn by_image(
 const HEARD: &str = "Ceph hears from the guest, or it was stopped and started";
 
 fn unread(survey: &Survey, disk: &DiskFacts, failure: Option<&Failure>) -> SilentCause {
-    let why = failure.map(|failure| format!(": {failure}")).unwrap_or_default();
+    let why = failure.map_or_default(|failure| format!(": {failure}"));
     let vmid = survey.guest.vmid;
     SilentCause::Disk {
         why: format!("{} of guest {vmid} could not be read{why}", disk.disk.key),

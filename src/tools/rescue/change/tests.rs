@@ -13,6 +13,7 @@ use crate::sys::root::Root;
 use crate::testing::fake_qemu::FakeQemu;
 use crate::testing::own_process::in_own_process;
 use crate::testing::{AnyTarget, make_unreadable, permit_for, put};
+use std::assert_matches;
 
 /// A rescue that holds the guest's lock, and those of these images.
 fn run_with(session: &GuestSession, images: Vec<RunLock>) -> RescueRun<'_> {
@@ -357,7 +358,7 @@ fn a_guest_whose_requests_fail_again_is_not_called_resumed() {
 fn only_the_dead_device_is_taken_from_qemu() {
     in_own_process(|programs| {
         let vm = Vm::new();
-        assert!(matches!(vm.unmap(), ActionResult::Done { .. }));
+        assert_matches!(vm.unmap(), ActionResult::Done { .. });
         assert_eq!(vm.qemu.received("blockdev-del"), [json!({ "node-name": "rbd0" })]);
         assert_eq!(programs.calls(), ["rbd unmap /dev/rbd0"]);
     });
@@ -368,7 +369,7 @@ fn a_device_that_qemu_still_uses_is_not_unmapped() {
     in_own_process(|programs| {
         let vm = Vm::new();
         vm.qemu.refuse("blockdev-del", "Node rbd0 is in use");
-        assert!(matches!(vm.unmap(), ActionResult::Failed { .. }));
+        assert_matches!(vm.unmap(), ActionResult::Failed { .. });
         assert_eq!(programs.calls(), [""; 0]);
     });
 }
@@ -378,7 +379,7 @@ fn another_image_that_has_got_the_dead_devices_number_is_not_unmapped() {
     in_own_process(|programs| {
         let vm = Vm::new();
         put(&vm.root, "/sys/bus/rbd/devices/0/image_id", "b");
-        assert!(matches!(vm.unmap(), ActionResult::Withheld { .. }));
+        assert_matches!(vm.unmap(), ActionResult::Withheld { .. });
         assert_eq!(programs.calls(), [""; 0]);
     });
 }

@@ -226,7 +226,7 @@ impl UndoPlan<'_> {
             run.at >= self.run.at && run.run != self.run.run && run.changes.iter().any(of_image)
         });
         let first = later.map(|run| Advice::UndoFirst { run: run.run.to_string() }.text());
-        let hint = first.map(|first| format!("; {first}")).unwrap_or_default();
+        let hint = first.map_or_default(|first| format!("; {first}"));
         format!("changed since that run: {turned}{hint}")
     }
 }

@@ -14,6 +14,7 @@ use crate::tools::undo::plan::image_past::{self, ImageHistory};
 use crate::tools::undo::plan::{UndoPlan, UndoVerdict, had_its_name};
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use std::assert_matches;
 
 /// One step: enable or disable these features, on an image that has those, with this result.
 type Step = (bool, u64, u64, Value);
@@ -168,7 +169,7 @@ impl Undo {
         records[0].change.guest_uuid = Some("the first".into());
         let policy = Policy::new(Settings::default().for_guest(516, [""; 0]));
         let undo = Self { records, survey: json!(sample_survey()), policy };
-        assert!(matches!(undo.verdict(), UndoVerdict::Change(_)), "{:?}", undo.verdict());
+        assert_matches!(undo.verdict(), UndoVerdict::Change(_), "{:?}", undo.verdict());
         undo
     }
 
@@ -181,10 +182,7 @@ impl Undo {
     #[track_caller]
     fn assert_refused(&self, words: &str) {
         let verdict = self.verdict();
-        assert!(
-            matches!(&verdict, UndoVerdict::Refused(why) if why.contains(words)),
-            "{verdict:?}"
-        );
+        assert_matches!(&verdict, UndoVerdict::Refused(why) if why.contains(words));
     }
 }
 

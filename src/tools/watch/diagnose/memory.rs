@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a device must be free of I/O errors before they count as resolved.
-pub const QUIET: Duration = Duration::from_secs(300);
+pub const QUIET: Duration = Duration::from_mins(5);
 
 /// How long before a pause its cause may have ended: QEMU is asked every half minute.
-const RECENT: Duration = Duration::from_secs(60);
+const RECENT: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub struct Memory {
@@ -275,8 +275,8 @@ impl Memory {
         let mut others: BTreeMap<Spec, KnownImage> =
             others.into_iter().map(|((_, spec), image)| (spec, image)).collect();
         for image in used {
-            if let Some(known) =
-                others.remove(&image.1).filter(|_| !self.images.contains_key(&image))
+            if let Some(known) = others.remove(&image.1)
+                && !self.images.contains_key(&image)
             {
                 self.images.insert(image, KnownImage { tried: None, asked: None, ..known });
             }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long to wait for a second try; each later one waits twice as long.
-const FIRST: Duration = Duration::from_secs(60);
-const MAX_RESUME_DELAY: Duration = Duration::from_secs(60 * 60);
+const FIRST: Duration = Duration::from_mins(1);
+const MAX_RESUME_DELAY: Duration = Duration::from_hours(1);
 
 /// The last try of each guest, and how long the next one waits.
 #[derive(Debug, Default)]

@@ -118,7 +118,8 @@ pub fn joined(events: Vec<TroubleEvent>) -> Vec<TroubleEvent> {
             Some(other) => {
                 let join = |list: &mut String, more: &str| *list = format!("{list}, {more}");
                 join(&mut other.trouble.seen, &event.trouble.seen);
-                if let (Some(list), Some(more)) = (&mut other.trouble.client, &event.trouble.client)
+                if let Some(list) = &mut other.trouble.client
+                    && let Some(more) = &event.trouble.client
                 {
                     join(list, more);
                 }

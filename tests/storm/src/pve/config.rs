@@ -94,7 +94,9 @@ pub fn set_storage(storage: &str, name: &str, option: Option<&str>) -> Outcome {
         if !inside || line.split_whitespace().next() != Some(name) {
             new += &format!("{line}\n");
         }
-        if let (true, Some(option)) = (line == head, option) {
+        if line == head
+            && let Some(option) = option
+        {
             new += &format!("\t{option}\n");
         }
     }
@@ -164,7 +166,9 @@ pub fn managed(resources: &str) -> BTreeMap<u32, String> {
         {
             found.insert(vmid, "started".to_owned());
             last = Some(vmid);
-        } else if let (Some(state), Some(vmid)) = (line.trim().strip_prefix("state "), last) {
+        } else if let Some(state) = line.trim().strip_prefix("state ")
+            && let Some(vmid) = last
+        {
             found.insert(vmid, state.to_owned());
         }
     }

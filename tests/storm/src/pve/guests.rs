@@ -165,7 +165,7 @@ pub fn after_stop(vmid: u32, config: &Config, from: &str) {
 /// Runs the guest's hookscript, if it has one.
 fn hook(config: &Config, vmid: u32, phase: &str, from: &str) -> Outcome {
     let Some(script) = config.get("hookscript") else { return Ok(()) };
-    let name = script.split_once(":snippets/").map(|(_, name)| name).unwrap_or_default();
+    let name = script.split_once(":snippets/").map_or_default(|(_, name)| name);
     let path = format!("/var/lib/vz/snippets/{name}");
     if !Path::new(&path).metadata().is_ok_and(|file| file.permissions().mode() & 0o111 != 0) {
         return Err(Died(format!(

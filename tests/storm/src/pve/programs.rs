@@ -48,7 +48,7 @@ pub fn run(name: &str, words: &[&str]) -> Outcome {
             Ok(())
         }
         ("pvesm", ["path", volume]) => {
-            let name = volume.split_once(":snippets/").map(|(_, name)| name).unwrap_or_default();
+            let name = volume.split_once(":snippets/").map_or_default(|(_, name)| name);
             println!("/var/lib/vz/snippets/{name}");
             Ok(())
         }

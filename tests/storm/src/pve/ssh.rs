@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const PORT: u16 = 22;
 /// No command is silent for so long.
-const SILENCE: Duration = Duration::from_secs(120);
+const SILENCE: Duration = Duration::from_mins(2);
 
 /// Answers the other hosts' `ssh`.
 pub fn serve() -> ExitCode {

@@ -56,8 +56,7 @@ pub fn running() -> Outcome<Value> {
         let upid = entry.file_name().to_string_lossy().into_owned();
         let has_ended =
             Flock::lock(File::open(entry.path())?, FlockArg::LockSharedNonblock).is_ok();
-        if let (false, [_, node, _, _, _, kind, id, ..]) =
-            (has_ended, &Vec::from_iter(upid.split(':'))[..])
+        if !has_ended && let [_, node, _, _, _, kind, id, ..] = &Vec::from_iter(upid.split(':'))[..]
         {
             tasks.push(json!({ "upid": upid, "node": node, "type": kind, "id": id }));
         }

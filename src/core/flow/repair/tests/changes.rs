@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::tests::noshare::beside_dead_client;
+use std::assert_matches;
 
 #[test]
 fn only_a_run_before_a_start_loads_the_module_and_only_one_that_repairs_unmaps_leftovers() {
@@ -110,7 +111,7 @@ fn noshare_is_added_after_the_deadline_too_until_the_process_ends() {
     };
     let world = late();
     let report = world.repair(&policy);
-    assert!(matches!(report.actions[0].action.change, Change::AddNoshare { .. }));
+    assert_matches!(report.actions[0].action.change, Change::AddNoshare { .. });
     assert_eq!(world.limits.borrow()[1].end, Duration::MAX, "its own survey has no limit");
     assert_eq!(Scripted { is_ending: true, ..late() }.repair(&policy).actions, []);
 }
