@@ -25,25 +25,13 @@ jobs:
   lints:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    # The release that tests/run names. Clippy is what keeps I/O out of the core.
+    # The `rust-version` of Cargo.toml. Clippy is what keeps I/O out of the core.
     container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
       - run: tests/run lints
-
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    # The `rust-version` of Cargo.toml.
-    container: rust:1.85-bookworm
-    steps:
-      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with:
-          persist-credentials: false
-      - run: cargo build --locked --all-targets
-      - run: cargo build --locked --test ceph --test kernel
 
   tests:
     runs-on: ubuntu-24.04

@@ -11,6 +11,7 @@ mod first_line;
 mod fuzz_seeds;
 mod golden;
 mod guide;
+mod install_rust;
 mod large_input;
 mod metrics;
 #[allow(dead_code)] // only a part is used here

@@ -19,7 +19,7 @@ const TESTS: &str = r#"
         } else if planted == format!("{name} cannot run") {
             std::io::Write::write_all(&mut std::io::stderr(), b"NOT TESTED: too old\n").unwrap();
         } else if planted == format!("{name} hangs") {
-            std::thread::sleep(std::time::Duration::from_secs(3600));
+            std::thread::sleep(std::time::Duration::from_hours(1));
         }
     }
     macro_rules! tests {
@@ -64,7 +64,6 @@ echo "$0 $*" >>calls
 case "$0 $*" in
     *"${FAILING:-nothing fails}"*) exit "${FAILING_WITH:-1}" ;;
     *"/cargo test "*--no-run*) exec "$REAL_CARGO" "$@" ;;
-    *"/cargo clippy --version") echo "clippy ${CLIPPY:-0.1.100}" ;;
     *"/ceph --version")
         case ${SUITE:-$(. /etc/os-release; echo "$VERSION_CODENAME")} in
             bookworm) echo ceph version 16.2.15 ;;
@@ -161,7 +160,7 @@ fn a_part_that_fails_in_the_background_turns_the_run_red() {
     project.assert_green("tests/run");
     // `packaging/test` is given the lab's absolute path when it tests, and `--build` before that.
     project.assert_red("FAILING='packaging/test /' tests/run", "== the package");
-    project.assert_red("CLIPPY=0.1.85 tests/run lints", "needs the Clippy of Rust");
+    project.assert_red("FAILING='clippy --locked' tests/run quick", "== format and lints");
     project.assert_red("FAILING='clippy --locked' .ci/run", "=== the lints");
     // The power cut is tried again only if its hosts could not be set up, and then has to pass.
     for (code, tries) in [(1, "1\n"), (2, "2\n")] {
@@ -285,15 +284,19 @@ fn ci_and_the_nightly_jobs_together_run_every_test() {
 }
 
 #[test]
-fn the_workflows_pin_the_releases_of_rust_that_we_name() {
-    let jobs = &workflow("tests")["jobs"];
-    let image = |file: &str, before: &str| {
-        let text = read(file);
-        let release = text.lines().find_map(|line| line.strip_prefix(before)).unwrap();
-        format!("rust:{}-bookworm", release.trim_matches('"'))
-    };
-    assert_eq!(jobs["lints"]["container"], image("tests/run", "clippy_release="));
-    assert_eq!(jobs["oldest-rust"]["container"], image("Cargo.toml", "rust-version = "));
+fn the_workflows_pin_the_release_of_rust_that_we_require() {
+    let wanted = format!("rust:{}-bookworm", env!("CARGO_PKG_RUST_VERSION"));
+    let image = regex::Regex::new(r"\brust:\S+").unwrap();
+    for name in ["tests", "nightly", "release"] {
+        let text = read(&format!(".github/workflows/{name}.yml"));
+        let mut images = Vec::from_iter(image.find_iter(&text).map(|found| found.as_str()));
+        images.dedup();
+        assert_eq!(images, [&wanted], "{name}");
+    }
+    for manifest in ["fuzz/Cargo.toml", "tests/storm/Cargo.toml"] {
+        let line = format!("rust-version = \"{}\"", env!("CARGO_PKG_RUST_VERSION"));
+        assert!(read(manifest).contains(&line), "{manifest}");
+    }
 }
 
 #[test]
