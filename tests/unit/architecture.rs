@@ -33,7 +33,10 @@ const NEVER: [(&[&str], &str, &str); 9] = [
     (&["read::pve", "read::krbd"], r"\bcrate::read::ceph\b", "Ceph is asked in read/ceph/ alone"),
     (
         &["tools::*::diagnose", "tools::*::plan"],
-        r"\bstd::(fs|process|env|thread)\b|\bsys::(time|process|root|private_dir)\b|\bInstant\b|\bSystemTime\b",
+        concat!(
+            r"\bstd::(fs|process|env|thread)\b|\bio::(pipe|PipeReader|PipeWriter)\b",
+            r"|\bsys::(time|process|root|private_dir)\b|\bInstant\b|\bSystemTime\b",
+        ),
         "what decides takes and returns values: no file, no program, no clock",
     ),
     (
@@ -139,6 +142,7 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
             r"\bfs::(write|copy|rename|remove_|create_dir|hard_link|set_permissions)",
             r"|\bcreate_new\(|\bset_permissions\(|\bFile::create\b|\bsys::write\b|\bsymlink\(",
             r"|\.(write|append|truncate)\(true\)|\.persist\(|\bunlink\b|\bmkdir\b",
+            r"|\bset_times|\bset_modified\(",
         ),
         &[
             "change::permitted::files",
@@ -551,6 +555,8 @@ fn every_rule_is_broken_by_what_it_is_for() {
             "read::krbd::sysfs names crate::read::ceph",
         ),
         ("tools::undo::plan", "use std::fs;", "tools::undo::plan names std::fs"),
+        ("tools::undo::plan", "use std::io::{Read, pipe};", "tools::undo::plan names io::pipe"),
+        ("change", "fn f() { std::fs::set_times(FILE, times); }", "change names set_times: a file"),
         ("tools::undo::plan", "fn f() { Instant::now(); }", "tools::undo::plan names Instant"),
         ("tools::undo::plan", "use crate::sys::{boot, time};", "tools::undo::plan names sys::time"),
         ("tools::watch", "use crate::change::carry_out;", "tools::watch names crate::change"),
