@@ -5,6 +5,7 @@ use crate::base::bytes::shown_size;
 use crate::base::plain::plain;
 use crate::base::reading::{Reading, error_text};
 use crate::base::secret::without_keys;
+use crate::diagnose::causes::causes_first;
 use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::own_hookscript::{may_change_verdict, own_hookscript};
@@ -25,7 +26,6 @@ use crate::report::layout::{columns, comments, group_similar, hanging, listed, s
 use crate::report::same_problems::{same_problems, shared_advice};
 use crate::settings::ignore_once::joined;
 use crate::settings::{CLUSTER_FILE, OnError};
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -218,23 +218,13 @@ struct Layout {
 fn problems(report: &GuestReport, layout: Layout, shown: impl Fn(&Finding) -> bool) -> Vec<String> {
     let groups = same_problems(&report.findings);
     let in_heading = gravest(&groups, report.verdict());
-    let indices = causes_first(&groups).into_iter().filter(|at| shown(groups[*at][0]));
+    let indices = told_order(&groups).into_iter().filter(|at| shown(groups[*at][0]));
     indices.map(|at| problem(&groups, at, in_heading != Some(at), layout)).collect()
 }
 
-/// Returns the order in which problems are told: as they are given, except that a cause comes
-/// before its first consequence, even if the cause is only a warning.
-fn causes_first(groups: &[Vec<&Finding>]) -> Vec<usize> {
-    let mut order = Vec::new();
-    let mut placed = BTreeSet::new();
-    for (at, group) in groups.iter().enumerate() {
-        for next in cause_of(group[0], groups).into_iter().chain([at]) {
-            if placed.insert(next) {
-                order.push(next);
-            }
-        }
-    }
-    order
+/// Returns the indices of the problems in the order in which they are told.
+fn told_order(groups: &[Vec<&Finding>]) -> Vec<usize> {
+    causes_first(0..groups.len(), |at| cause_of(groups[at][0], groups))
 }
 
 /// Returns the index of the problem that the heading names, or `None` if there is none.
@@ -371,7 +361,7 @@ pub fn findings<'a>(
 ) -> String {
     let groups = same_problems(findings);
     let layout = Layout { images: true, detail: Detail::Short, width };
-    causes_first(&groups).into_iter().map(|at| problem(&groups, at, true, layout)).collect()
+    told_order(&groups).into_iter().map(|at| problem(&groups, at, true, layout)).collect()
 }
 
 /// Formats one of the groups of findings. `summary` adds its summary, which is otherwise in the

@@ -203,6 +203,11 @@ impl Failure {
         self.is_one_of(&[libc::ETIMEDOUT])
     }
 
+    /// Whether Ceph's time limit or our own has ended the request.
+    pub fn is_timeout(&self) -> bool {
+        self.is_no_answer() || self.origin == Origin::Late
+    }
+
     /// Whether an OSD or a monitor denied permission.
     pub fn is_refusal(&self) -> bool {
         self.origin == Origin::Outside && self.errno.is_some_and(is_not_permitted)

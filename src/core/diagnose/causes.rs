@@ -146,6 +146,23 @@ pub fn sort(findings: &mut [Finding]) {
     });
 }
 
+/// Returns the order in which problems are told: as they are given, except that a cause comes
+/// before its first consequence, even if the cause is only a warning.
+pub fn causes_first<T: Copy + PartialEq>(
+    problems: impl IntoIterator<Item = T>,
+    cause_of: impl Fn(T) -> Option<T>,
+) -> Vec<T> {
+    let mut order = Vec::new();
+    for problem in problems {
+        for next in cause_of(problem).into_iter().chain([problem]) {
+            if !order.contains(&next) {
+                order.push(next);
+            }
+        }
+    }
+    order
+}
+
 /// Whether a finding usually follows from the others that stop the start. HA gives up because the
 /// starts fail, and a CephFS is not mounted while its cluster is down.
 fn comes_last(finding: &Finding) -> bool {

@@ -443,9 +443,7 @@ fn unanswered(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Fi
             lost()
                 .or_else(|| SilentImage { facts: cluster, daemons, image: &spec, failure }.why())?
         }
-        None if pool_availability::is_timeout(failure)
-            && inactive_groups::is_stopped_by_groups(survey, disk) =>
-        {
+        None if failure.is_timeout() && inactive_groups::is_stopped_by_groups(survey, disk) => {
             return None;
         }
         None => {
@@ -625,7 +623,7 @@ fn unread(image: &ImageCase) -> Option<Finding> {
         facts.migration.failure(),
     ];
     let unknown: Vec<&Failure> = unknown.into_iter().flatten().collect();
-    let only_timeouts = unknown.iter().all(|failure| pool_availability::is_timeout(failure));
+    let only_timeouts = unknown.iter().all(|failure| failure.is_timeout());
     if unknown.is_empty()
         || only_timeouts && inactive_groups::is_stopped_by_groups(image.survey, image.disk)
     {

@@ -8,7 +8,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::osd_flags::{with_nodown, with_noup};
-use crate::diagnose::pool_availability::{is_timeout, pools};
+use crate::diagnose::pool_availability::pools;
 use crate::diagnose::silent_osds::SilentImage;
 use crate::diagnose::{activating, silent_osds};
 use crate::facts::ceph::cluster::{
@@ -188,7 +188,7 @@ pub(super) fn is_stopped_by_groups(survey: &Survey, disk: &DiskFacts) -> bool {
 fn is_stuck(survey: &Survey, facts: &ClusterFacts, pool: &str) -> bool {
     let was_waited_for = |disk: &DiskFacts| {
         let is_here = survey.cluster_facts(disk).is_some_and(|own| own.fsid == facts.fsid);
-        is_here && disk.disk.pool == pool && disk.failure().is_some_and(is_timeout)
+        is_here && disk.disk.pool == pool && disk.failure().is_some_and(|it| it.is_timeout())
     };
     activating::is_stuck(facts, pool, survey.disks.iter().any(was_waited_for))
 }

@@ -2,7 +2,7 @@
 
 use crate::base::command::Command;
 use crate::base::quote::quoted;
-use crate::base::reading::{Failure, Origin, Reading};
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{ClusterFacts, FULL, Paused};
 use crate::facts::pve::guest::Role;
@@ -140,11 +140,6 @@ pub(super) fn keep_off_full_pools(findings: &mut [Finding], survey: &Survey) {
         let of_disk = findings.iter_mut().filter(is_of_disk);
         of_disk.for_each(|finding| finding.remedy.leave_unrepaired(why.to_owned()));
     }
-}
-
-/// Whether Ceph's time limit or our own has ended a request.
-pub(super) fn is_timeout(failure: &Failure) -> bool {
-    failure.is_no_answer() || failure.origin == Origin::Late
 }
 
 /// The pools that the guest's images on these storages lie in, and those of their data.

@@ -13,7 +13,6 @@ use crate::diagnose::activating;
 use crate::diagnose::daemons::DaemonManagement;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::osd_flags::{with_nodown, with_noup};
-use crate::diagnose::pool_availability::is_timeout;
 use crate::facts::ceph::cluster::{
     ClockSkew, ClusterFacts, HeaderPlacement, Osds, PoolSpread, SilentOsd,
 };
@@ -206,7 +205,7 @@ impl SilentImage<'_> {
 /// health are asked for at once, so that they cannot just have come too late in the survey.
 fn unanswered_by_monitors(facts: &ClusterFacts) -> Option<&Failure> {
     let failures = [facts.blocklist.failure(), facts.health.failure()];
-    failures.into_iter().flatten().find(|failure| is_timeout(failure))
+    failures.into_iter().flatten().find(|failure| failure.is_timeout())
 }
 
 /// Puts the clocks first if they are far apart. OSDs then get no valid keys, and starting them does

@@ -87,7 +87,7 @@ fn requires_cache_policy(pve_storage: &Reading<String>) -> bool {
 
 /// Whether a failure of QEMU's connection leaves it open if QEMU's key works.
 pub fn leaves_key_open(failure: &Failure) -> bool {
-    failure.is_no_answer() || matches!(failure.origin, Origin::Late | Origin::Own)
+    failure.is_timeout() || failure.origin == Origin::Own
 }
 
 /// Returns a warning for each storage whose key does not work, with the cure for that key.

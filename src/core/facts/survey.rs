@@ -487,7 +487,7 @@ impl Survey {
     pub fn is_unanswered(&self) -> bool {
         let images = self.disks.iter().filter_map(DiskFacts::failure);
         let mut failures = self.clusters.iter().filter_map(Reading::failure).chain(images);
-        failures.any(|failure| failure.is_no_answer() || failure.origin == Origin::Late)
+        failures.any(|failure| failure.is_timeout())
     }
 
     /// Ignores the config lock on a guest, for use when this run's own task holds it.

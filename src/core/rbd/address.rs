@@ -9,6 +9,11 @@ pub fn bare_address(address: &str) -> &str {
     ["v1:", "v2:", "any:"].iter().find_map(|kind| address.strip_prefix(kind)).unwrap_or(address)
 }
 
+/// Strips the brackets around an IPv6 address or a list of addresses, if there are any.
+pub fn unbracketed(text: &str) -> &str {
+    text.strip_circumfix('[', ']').unwrap_or(text)
+}
+
 pub fn same_client(a: &str, b: &str) -> bool {
     bare_address(a) == bare_address(b)
 }
@@ -35,7 +40,7 @@ pub fn in_range(address: &str, range: &str) -> bool {
 /// `fd00::1`. An IPv4-mapped IPv6 address is returned as IPv4. `None` for a host name.
 pub fn host_of(address: &str) -> Option<IpAddr> {
     let addr = bare_address(address.trim()).split('/').next()?;
-    let bare = addr.strip_circumfix('[', ']').unwrap_or(addr);
+    let bare = unbracketed(addr);
     let with_port = || Some(addr.parse::<SocketAddr>().ok()?.ip());
     bare.parse().ok().or_else(with_port).map(|host: IpAddr| host.to_canonical())
 }

@@ -6,9 +6,8 @@
 //! list.
 
 use crate::facts::ceph::mon_probe::Protocol;
-use crate::facts::ceph::mon_reachability::{
-    Host, MAX_MONITORS, ResolvedHost, addresses, unbracketed,
-};
+use crate::facts::ceph::mon_reachability::{Host, MAX_MONITORS, ResolvedHost, addresses};
+use crate::rbd::address::unbracketed;
 use crate::read::ceph::mon_probe::PROBE_TIMEOUT;
 use dns_lookup::{LookupErrorKind, lookup_host};
 use std::collections::HashSet;

@@ -4,7 +4,7 @@
 use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, OrFailure, Reading};
 use crate::facts::ceph::cluster::{ClockSkew, GroupsPerOsd, Health, UNAVAILABLE};
-use crate::rbd::address::bare_address;
+use crate::rbd::address::{bare_address, unbracketed};
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::features::Features;
 use crate::read::ceph::ffi::Cluster;
@@ -246,7 +246,7 @@ pub fn read_own_addresses(cluster: &Cluster) -> Vec<String> {
 
 /// `10.0.0.1:0/7`, or `[v2:10.0.0.1:0/7,v1:10.0.0.1:0/7]` (`operator<<` of `entity_addrvec_t`).
 fn parse_addresses(text: &str) -> Vec<String> {
-    let inner = text.strip_circumfix('[', ']').unwrap_or(text);
+    let inner = unbracketed(text);
     let mut all: Vec<String> =
         inner.split(',').map(|address| bare_address(address.trim()).to_owned()).collect();
     all.retain(|address| address.contains('/') && !address.starts_with('-'));

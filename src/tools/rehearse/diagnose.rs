@@ -1,6 +1,7 @@
 //! Which guest could start on which node, by what each node reports (`check --here --json`). Pure.
 
 use crate::base::exit::Exit;
+use crate::diagnose::causes::causes_first;
 use crate::diagnose::start_verdict::Verdict;
 use crate::facts::pve::config_types::Kind;
 use crate::rbd::findings::{Code, Severity};
@@ -181,18 +182,9 @@ pub struct Cell {
 
 impl Cell {
     /// Returns the reasons and then the remarks, except that a cause precedes its consequences.
-    pub fn causes_first(&self) -> Vec<&ReportedFinding> {
+    pub fn findings(&self) -> Vec<&ReportedFinding> {
         let all = || self.reasons.iter().chain(&self.remarks);
-        let mut ordered = Vec::new();
-        for finding in all() {
-            let cause = all().find(|other| finding.follows_from(other));
-            for next in cause.into_iter().chain([finding]) {
-                if !ordered.contains(&next) {
-                    ordered.push(next);
-                }
-            }
-        }
-        ordered
+        causes_first(all(), |finding| all().find(|other| finding.follows_from(other)))
     }
 
     /// Whether nothing was found, but disks were left out for `mode: off`.

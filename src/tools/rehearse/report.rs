@@ -97,7 +97,7 @@ fn reasons<'a>(
 ) -> impl Iterator<Item = (&'a str, &'a ReportedFinding)> {
     let cells = columns.iter().zip(&row.cells);
     cells.flat_map(|(column, cell)| {
-        let findings = cell.causes_first().into_iter().filter(|it| !is_about_report_mode(it));
+        let findings = cell.findings().into_iter().filter(|it| !is_about_report_mode(it));
         findings.map(|finding| (column.node.as_str(), finding))
     })
 }

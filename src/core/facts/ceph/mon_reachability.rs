@@ -2,6 +2,7 @@
 
 use crate::base::reading::Reading;
 use crate::facts::ceph::mon_probe::{MonProbe, ProbeAnswer, Protocol};
+use crate::rbd::address::unbracketed;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 
@@ -163,11 +164,6 @@ fn address(text: &str) -> Option<Host> {
         _ => return None,
     };
     Some(Host::new(host.to_string(), port, protocol))
-}
-
-/// What is in brackets, or the text as it is.
-pub fn unbracketed(text: &str) -> &str {
-    text.strip_circumfix('[', ']').unwrap_or(text)
 }
 
 /// Converts an address list to the format of `monhost` in Proxmox VE: ports only if non-default,

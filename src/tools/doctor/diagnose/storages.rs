@@ -3,7 +3,7 @@
 
 use crate::base::command::Command;
 use crate::base::quote::quoted;
-use crate::base::reading::{Failure, Origin, Reading};
+use crate::base::reading::{Failure, Reading};
 use crate::diagnose::connection_failure::Attempt;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::caps::{ALL, caps_command, caps_template, may_blocklist, template_remark};
@@ -112,7 +112,7 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
             let place = PoolAndNamespace { pool, namespace: storage.section.namespace.as_deref() };
             let has_caps = storage.caps.known().and_then(|caps| may(caps, place, ALL));
             // `rbd ls` would hang too, and caps that name the pool need not be written again.
-            let hangs = failure.is_no_answer() || failure.origin == Origin::Late;
+            let hangs = failure.is_timeout();
             let check = fail(format!("{who} connects, but cannot read the pool {pool}: {failure}"));
             match failure.is_refusal() {
                 true if has_caps != Some(true) => {
