@@ -276,8 +276,7 @@ fn a_node_that_does_not_answer_is_a_column_that_says_so() {
         "no-tool",
         "command not found",
     );
-    let older = "error: unexpected argument '--here' found";
-    silent(&format!("echo \"{older}\" >&2; exit 2"), "older-tool", "does not know");
+    silent("echo 'error: unexpected argument' >&2; exit 2", "no-sense", "unexpected argument");
     silent(
         "echo 'Host key verification failed.' >&2; exit 255",
         "no-answer",

@@ -268,6 +268,15 @@ fn every_answer_of_another_node_is_understood() {
 }
 
 /// The package runs `attach --update` on every upgrade.
+/// No node gets this state any more, but the releases up to 0.3.8 may have saved it.
+#[test]
+fn a_saved_rehearsal_with_an_older_tool_fits_the_schema() {
+    let schema: Value =
+        serde_json::from_str(include_str!("../../docs/report.schema.json")).unwrap();
+    let node = &schema["$defs"]["rehearsal"]["properties"]["nodes"]["items"]["properties"];
+    assert!(node["state"]["enum"].as_array().unwrap().contains(&"older-tool".into()));
+}
+
 #[test]
 fn every_earlier_hookscript_is_called_after_an_update() {
     for release in Release::all() {

@@ -767,7 +767,7 @@ mod tests {
             (0, None, silent(), Some(Gone::Offline)),
             (1, None, Ok(boot("a", Some(true))), Some(Gone::Ending)),
             (1, None, silent(), Some(Gone::Silent("no route".to_owned()))),
-            (1, None, Err((NodeSilence::OlderTool, String::new())), None),
+            (1, None, Err((NodeSilence::NoSense, String::new())), None),
             (1, reserved.clone(), Ok(boot("a", Some(false))), Some(Gone::Reserved(Some(7)))),
             (1, reserved.clone(), Ok(boot("b", Some(false))), None),
             (1, reserved.clone(), silent(), Some(Gone::Reserved(Some(7)))),

@@ -160,8 +160,8 @@ fn ask_there(root: &Root, node: &str, members: &Members, limit: Duration) -> Ans
     parse_answer(node, &outcome)
 }
 
-/// Parses a node's answer. Exit code 255 means that ssh failed, 126 or 127 that the shell could not
-/// run the program, and 2 that clap does not know an option.
+/// Parses a node's answer. Exit code 255 means that ssh failed, and 126 or 127 that the shell could
+/// not run the program.
 fn parse_answer(node: &str, outcome: &Outcome) -> Answered {
     let last = outcome.stderr_tail.trim().lines().map(str::trim).rfind(|line| !line.is_empty());
     let last = last.unwrap_or("it printed nothing").to_owned();
@@ -171,9 +171,6 @@ fn parse_answer(node: &str, outcome: &Outcome) -> Answered {
         }
         Status::Exit(255) => (NodeSilence::NoAnswer, last),
         Status::Exit(126 | 127) => (NodeSilence::NoTool, last),
-        Status::Exit(2) if outcome.stderr_tail.contains("--here") => {
-            (NodeSilence::OlderTool, "its rbd-preflight does not know `check --here`".to_owned())
-        }
         _ if outcome.stdout_truncated => {
             (NodeSilence::NoSense, "its answer is longer than 16 MiB".to_owned())
         }

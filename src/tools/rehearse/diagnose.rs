@@ -99,8 +99,6 @@ pub enum NodeSilence {
     /// Corosync does not see it; it was not asked.
     Offline,
     NoTool,
-    /// Its rbd-preflight cannot do this.
-    OlderTool,
     /// Its output could not be parsed.
     NoSense,
 }
@@ -111,7 +109,6 @@ impl NodeSilence {
             Self::NoAnswer => ("no answer", "no-answer"),
             Self::Offline => ("offline", "offline"),
             Self::NoTool => ("no tool", "no-tool"),
-            Self::OlderTool => ("older tool", "older-tool"),
             Self::NoSense => ("bad answer", "no-sense"),
         }
     }
@@ -415,13 +412,9 @@ mod tests {
 
     #[test]
     fn a_node_that_says_nothing_is_unknown_and_never_a_yes() {
-        for silence in [
-            NodeSilence::NoAnswer,
-            NodeSilence::NoTool,
-            NodeSilence::OlderTool,
-            NodeSilence::NoSense,
-            NodeSilence::Offline,
-        ] {
+        for silence in
+            [NodeSilence::NoAnswer, NodeSilence::NoTool, NodeSilence::NoSense, NodeSilence::Offline]
+        {
             let columns = [says("pve1", vec![told(100, &[])]), silent("pve2", silence)];
             let rows = rows(&[guest(100, "pve1", true)], &columns);
             assert_eq!((verdicts(&rows[0])[1], rows[0].elsewhere), (Verdict::Unknown, None));
