@@ -1,6 +1,6 @@
 //! Breaks a stale exclusive lock by acquiring it through librbd, which blocklists the dead owner
 //! first. Maps, feature changes and rebuilds also take over locks; see
-//! [`crate::diagnose::lock_takeover`].
+//! [`crate::diagnose::clients::lock_takeover`].
 //!
 //! `rbd lock rm` is never used, because it does not check whether the owner is alive. Neither does
 //! `rbd_lock_break`, so that is used only for an owner that is proven dead but still listed as a

@@ -1,7 +1,7 @@
 //! Writes and removes the record of a VM's last start ([`crate::journal::last_start`]).
 
 use crate::base::reading::error_text;
-use crate::diagnose::watch_of_failed_start::start_note;
+use crate::diagnose::clients::watch_of_failed_start::start_note;
 use crate::facts::last_start::StartNote;
 use crate::facts::survey::Survey;
 use crate::journal::last_start::{read_start_note, remove_start_note, write_start_note};

@@ -16,7 +16,7 @@ use crate::change::guest_lock::{GuestLock, WorkLength};
 use crate::change::permitted::RbdRunner;
 use crate::change::run_rbd::{run_rbd, unless_busy};
 use crate::change::session::GuestSession;
-use crate::diagnose::unmapping::unmap;
+use crate::diagnose::kernel::unmapping::unmap;
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;

@@ -11,8 +11,8 @@ use crate::commands::{
     advice_on_mode, check_here, for_display, gravest, guests, other_nodes, print_exactly,
     saved_survey, show,
 };
-use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::kernel::device;
 use crate::facts::outage::Outage;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::PMXCFS_WAIT;

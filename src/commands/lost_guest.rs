@@ -3,7 +3,7 @@
 use crate::base::command::Command;
 use crate::base::dates;
 use crate::base::exit::{Exit, ExitCodeError};
-use crate::diagnose::disk_role::is_kubernetes_volume;
+use crate::diagnose::remedies::disk_role::is_kubernetes_volume;
 use crate::facts::pve::volume::owner;
 use crate::rbd::findings::Advice;
 use crate::read::ceph::pool_images::{ConnectedPool, find_image_names, find_trashed};

@@ -11,7 +11,7 @@ use crate::commands::map_options::{has_disk, plan_restorations, restore_planned}
 use crate::commands::{
     advice_on_mode, allow_and_run, complain, for_display, gravest, guests, print_meanwhile, say,
 };
-use crate::diagnose::rebuild_budget;
+use crate::diagnose::images::rebuild_budget;
 use crate::facts::pve::guest::Disk;
 use crate::flow::deadlines::{Deadlines, Patience};
 use crate::flow::repair::RepairRun;

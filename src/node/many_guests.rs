@@ -1,6 +1,6 @@
 //! Surveys many guests at once, in a single pass over each Ceph cluster.
 
-use crate::diagnose::orphans;
+use crate::diagnose::images::orphans;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
 use crate::read::gather::{SurveyOptions, survey_guests};

@@ -1,11 +1,11 @@
-//! Reads the write caches of guests' disks, for [`crate::diagnose::write_caches`].
+//! Reads the write caches of guests' disks, for [`crate::diagnose::live::write_caches`].
 //!
 //! librbd sets its cache up when it opens an image, and keeps it if the setting is removed later.
 //! So a cache that any run has seen while the guest's QEMU was running is noted in /run, and counts
 //! until that process has exited. Otherwise removing the setting would seem to cure a refusal.
 
 use crate::base::reading::{Failure, Reading, error_text};
-use crate::diagnose::write_caches::{CachedDisk, applies_to, rule_out_cache};
+use crate::diagnose::live::write_caches::{CachedDisk, applies_to, rule_out_cache};
 use crate::facts::ceph::image::LibrbdCache;
 use crate::facts::process::ProcessStat;
 use crate::facts::pve::connection::Connection;

@@ -4,7 +4,7 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading;
-use crate::diagnose::paused::fenced_owner;
+use crate::diagnose::live::paused::fenced_owner;
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};

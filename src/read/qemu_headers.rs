@@ -3,7 +3,7 @@
 //! QEMU cannot, and its guest freezes meanwhile.
 
 use crate::base::reading::{Failure, error_text};
-use crate::diagnose::unusable_key::leaves_key_open;
+use crate::diagnose::access::unusable_key::leaves_key_open;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::rbd::spec::Spec;

@@ -2,7 +2,7 @@
 //! after the same guest, and no guest config references them. Runs only if an image is missing.
 
 use crate::base::reading::Failure;
-use crate::diagnose::image::may_be_the_disk;
+use crate::diagnose::images::image::may_be_the_disk;
 use crate::facts::ceph::image::{ImageReading, Namesake};
 use crate::facts::pve::guest::Role;
 use crate::facts::pve::volume::owner;

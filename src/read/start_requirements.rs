@@ -2,7 +2,7 @@
 //! `check` and `rehearse` use this: Proxmox VE refuses such starts itself, so the hook skips it.
 
 use crate::base::reading::Failure;
-use crate::diagnose::own_hookscript::own_hookscript;
+use crate::diagnose::guests::own_hookscript::own_hookscript;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::start_requirements::MissingResource;

@@ -4,7 +4,7 @@ use crate::base::plain::plain;
 use crate::base::reading::Reading;
 use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::maps_without_hook::warns_of_dead_client;
+use crate::diagnose::kernel::maps_without_hook::warns_of_dead_client;
 use crate::diagnose::start_verdict::Verdict;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::findings::{Advice, Code};

@@ -8,7 +8,7 @@ use crate::base::secret::without_keys;
 use crate::diagnose::causes::causes_first;
 use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::own_hookscript::{may_change_verdict, own_hookscript};
+use crate::diagnose::guests::own_hookscript::{may_change_verdict, own_hookscript};
 use crate::diagnose::start_verdict::{NextStep, Verdict, WaitReason};
 use crate::facts::ceph::image::{ImageFacts, ImageReading};
 use crate::facts::pve::config_types::Kind;

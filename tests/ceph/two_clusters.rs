@@ -5,7 +5,7 @@ use super::advice::{paste, run_all};
 use super::renew::{guest, json, node, opens, run};
 use crate::common::node::{Node, Ran, alarms, finding, new_vmid};
 use crate::common::{HANG, Lab, wait_until};
-use rbd_preflight::diagnose::external_cluster::OPEN_TO_STORAGE_USERS;
+use rbd_preflight::diagnose::remedies::external_cluster::OPEN_TO_STORAGE_USERS;
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -6,8 +6,9 @@
 use crate::cases::{Case, NOTHING, When, base, cases};
 use crate::proofs::{PROOFS, Proof};
 use rbd_preflight::base::reading::Reading;
+use rbd_preflight::diagnose::diagnose;
 use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::{diagnose, orphans};
+use rbd_preflight::diagnose::images::orphans;
 use rbd_preflight::facts::ceph::pools::ListedPool;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::assessment::GuestReport;

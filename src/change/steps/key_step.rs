@@ -2,7 +2,7 @@
 
 use crate::base::command::Command;
 use crate::base::quote::quoted;
-use crate::diagnose::external_cluster::ClusterRoute;
+use crate::diagnose::remedies::external_cluster::ClusterRoute;
 use crate::facts::ceph::caps::{Caps, with_caps};
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use crate::commands::hook::ending::Ending;
 use crate::commands::hook::messages::{print_event, say, say_and_log};
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::maps_without_hook::start_by_hand;
+use crate::diagnose::kernel::maps_without_hook::start_by_hand;
 use crate::facts::pve::config_types::Kind;
 use crate::flow::deadlines::{Deadlines, Patience};
 use crate::flow::repair::RepairRun;

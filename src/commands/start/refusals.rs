@@ -8,7 +8,7 @@ use crate::commands::snippet::calls_program;
 use crate::commands::start::messages::{not_started, not_started_line};
 use crate::commands::start::real_start::{is_silent_after_failure, start_method};
 use crate::commands::{allow_and_run, stderr_width};
-use crate::diagnose::own_hookscript::{
+use crate::diagnose::guests::own_hookscript::{
     is_followed_by_hook, is_worth_a_start, may_change_verdict, own_hookscript,
 };
 use crate::diagnose::start_verdict::Needs;

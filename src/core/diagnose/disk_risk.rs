@@ -5,7 +5,7 @@
 //! same as with any other warning.
 
 use crate::diagnose::finding::Finding;
-use crate::diagnose::object_map::may_read_zeros;
+use crate::diagnose::images::object_map::may_read_zeros;
 use crate::rbd::findings::{Code, Severity, Variant};
 
 /// What may happen to a guest that starts or runs despite a warning, the worst first.

@@ -1,7 +1,7 @@
 //! Turns the findings of a check into those of a failover to this node (`check --here`).
 
 use crate::diagnose::finding::Finding;
-use crate::diagnose::object_map_advice::is_only_rebuilt_by_repair;
+use crate::diagnose::images::object_map_advice::is_only_rebuilt_by_repair;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 
 /// Adapts a finding for a failover rehearsal. It offers no changes, and a problem that the hook

@@ -1,4 +1,4 @@
-//! The safety rules for changing a guest's images. [`super::lock_takeover`] has the rules for a
+//! The safety rules for changing a guest's images. [`crate::diagnose::clients::lock_takeover`] has the rules for a
 //! lock whose owner may be alive.
 //!
 //! `diagnose` checks both before it proposes a change, and `change` checks them again on a fresh
@@ -6,7 +6,7 @@
 //! (`plan::rescue`).
 
 use crate::base::reading::{Failure, Reading};
-use crate::diagnose::watch_of_failed_start::left_by_failed_start;
+use crate::diagnose::clients::watch_of_failed_start::left_by_failed_start;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::krbd::Mapping;
 use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness};

@@ -6,7 +6,7 @@
 use crate::base::exit::Exit;
 use crate::diagnose::disk_of;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::mapping::has_old_process;
+use crate::diagnose::kernel::mapping::has_old_process;
 use crate::facts::boot::Starter;
 use crate::facts::survey::Survey;
 use crate::rbd::action::{Action, Change};

@@ -1,6 +1,6 @@
 //! Local evidence about the Ceph clients of a guest's images: this node's boots and processes, and
 //! the guest's last start. [`super::previous_boot_clients`] and
-//! [`crate::diagnose::watch_of_failed_start`] draw the conclusions. Missing evidence proves
+//! [`crate::diagnose::clients::watch_of_failed_start`] draw the conclusions. Missing evidence proves
 //! nothing.
 
 use crate::base::reading::Reading;

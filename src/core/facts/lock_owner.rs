@@ -1,5 +1,5 @@
 //! Decides whether a lock owner that does not watch the image is still alive. Taking over the lock
-//! would put it on the OSD blocklist ([`crate::diagnose::lock_takeover`]). Does no I/O.
+//! would put it on the OSD blocklist ([`crate::diagnose::clients::lock_takeover`]). Does no I/O.
 //!
 //! A client counts as dead only if two readings show no sign of life. They must be at least the
 //! OSD's watch timeout apart: after a brief network outage, the watch is back by then. In a start

@@ -66,8 +66,8 @@
 //! all.
 
 use crate::diagnose::finding::Finding;
-use crate::diagnose::mapping::has_old_process;
-use crate::diagnose::rebuild_budget;
+use crate::diagnose::images::rebuild_budget;
+use crate::diagnose::kernel::mapping::has_old_process;
 use crate::diagnose::start_verdict::WaitReason;
 use crate::facts::boot::Starter;
 use crate::facts::pve::guest::Guest;

@@ -1,7 +1,7 @@
 //! The retry loop of `start`. Each attempt is a [`RepairRun`] followed by a start by Proxmox VE.
 
 use crate::base::exit::Exit;
-use crate::diagnose::own_hookscript::is_worth_a_start;
+use crate::diagnose::guests::own_hookscript::is_worth_a_start;
 use crate::diagnose::start_verdict::Needs;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{Deadlines, Patience};

@@ -1,9 +1,11 @@
 //! The justification for a change, evaluated during planning and again on a fresh survey just
 //! before the change is made. No I/O.
 
+use crate::diagnose::clients::lock_takeover;
+use crate::diagnose::kernel::device;
 use crate::diagnose::objection::Objection;
 use crate::diagnose::start_verdict::StartVerdict;
-use crate::diagnose::{device, diagnose, lock_takeover, safety};
+use crate::diagnose::{diagnose, safety};
 use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;

@@ -2,12 +2,12 @@
 //! metadata. No I/O.
 //!
 //! The next start needs two facts that can no longer be observed by then: whether krbd kept the
-//! object map up to date ([`crate::diagnose::object_map`]), and which client died if QEMU was
+//! object map up to date ([`crate::diagnose::images::object_map`]), and which client died if QEMU was
 //! killed or the node lost power.
 
 use crate::base::reading::Reading;
-use crate::diagnose::object_map::bypasses_object_map;
-use crate::diagnose::second_writer::{is_recorded_reader, purpose_of};
+use crate::diagnose::clients::second_writer::{is_recorded_reader, purpose_of};
+use crate::diagnose::images::object_map::bypasses_object_map;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::{GuestClient, GuestReader};
 use crate::facts::ceph::object_maps::ObjectMaps;

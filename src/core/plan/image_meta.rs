@@ -1,8 +1,8 @@
 //! Decides which records ([`crate::facts::ceph::image_meta`]) a run writes on an image before a
 //! change, and which it removes. No I/O.
 
-use crate::diagnose::image::ImageCase;
-use crate::diagnose::object_map::closes_all_gaps;
+use crate::diagnose::images::image::ImageCase;
+use crate::diagnose::images::object_map::closes_all_gaps;
 use crate::facts::ceph::image_meta::{FeaturesOff, ImageMetaKey};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::{DiskFacts, Survey};

@@ -5,8 +5,8 @@
 //! QEMU takes over on its first write. This tool would first have to recheck an owner on this node,
 //! so the guest would start 30 s later than without it.
 
+use crate::diagnose::clients::lock::needs_lock;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::lock::needs_lock;
 use crate::facts::lock_owner::{
     LockOwnerLiveness, lock_owner_liveness, lost_owner, needs_only_one_check, owner_without_watch,
 };

@@ -1,9 +1,9 @@
 //! Decides which images get their map options back outside a repair
-//! ([`crate::diagnose::maps_without_hook`]). No I/O.
+//! ([`crate::diagnose::kernel::maps_without_hook`]). No I/O.
 
 use crate::base::reading::Reading;
-use crate::diagnose::image::ImageCase;
-use crate::diagnose::maps_without_hook::{is_left_over, restoration};
+use crate::diagnose::images::image::ImageCase;
+use crate::diagnose::kernel::maps_without_hook::{is_left_over, restoration};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::plan::change_source::ChangeSource;

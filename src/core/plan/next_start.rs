@@ -3,7 +3,7 @@
 use crate::base::reading::Reading;
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::maps_without_hook::warns_of_dead_client;
+use crate::diagnose::kernel::maps_without_hook::warns_of_dead_client;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::facts::survey::Survey;
 use crate::plan::order::plan;

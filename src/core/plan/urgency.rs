@@ -1,7 +1,7 @@
 //! Classifies how urgent a change is, which limits how long it may take before a start. No I/O.
 
 use crate::diagnose::finding::Finding;
-use crate::diagnose::rebuild_budget;
+use crate::diagnose::images::rebuild_budget;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::facts::survey::Survey;
 use crate::rbd::action::{Action, ActionReport, Change, is_same_image};

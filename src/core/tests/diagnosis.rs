@@ -1,10 +1,10 @@
 //! Tests the pure core, which turns a survey into findings, actions and a verdict, without Ceph or
 //! Proxmox VE.
 
+use crate::diagnose::clients::lock_takeover::allow_now;
 use crate::diagnose::diagnose;
 use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::lock_takeover::allow_now;
 use crate::diagnose::start_verdict::{StartVerdict, Verdict};
 use crate::facts::failover_survey::as_if_stopped_here;
 use crate::facts::survey::Survey;

@@ -5,7 +5,7 @@ mod rollback;
 
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::object_map::may_read_zeros;
+use crate::diagnose::images::object_map::may_read_zeros;
 use crate::facts::survey::Survey;
 use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_clients};
 use crate::plan::image_meta::settled_by;

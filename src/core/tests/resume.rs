@@ -3,8 +3,8 @@
 use super::values::*;
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading::Known;
-use crate::diagnose::paused::{self, RescueObstacle, rescue_obstacle};
-use crate::diagnose::write_caches::{CacheDoubt, rule_out_caches};
+use crate::diagnose::live::paused::{self, RescueObstacle, rescue_obstacle};
+use crate::diagnose::live::write_caches::{CacheDoubt, rule_out_caches};
 use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::pve::qemu::{DriveState, QemuFacts};
 use crate::facts::survey::Survey;

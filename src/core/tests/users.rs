@@ -2,9 +2,11 @@
 //! reasons to refuse a start still apply. These tests work on plain values; tests/ceph and
 //! tests/kernel test reading those values from a real cluster and kernel.
 
+use crate::diagnose::clients::lock_takeover;
+use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::kernel::device;
 use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
-use crate::diagnose::{device, diagnose, lock_takeover};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{Deadlines, Patience};

@@ -1,8 +1,10 @@
 //! Reads a VM's disks through the connection that its QEMU makes, if the storage's own key does not
-//! work and the start does not need it ([`crate::diagnose::unusable_key`]).
+//! work and the start does not need it ([`crate::diagnose::access::unusable_key`]).
 
 use crate::base::reading::Reading;
-use crate::diagnose::unusable_key::{failure_of_key, leaves_key_open, only_connection_of_start};
+use crate::diagnose::access::unusable_key::{
+    failure_of_key, leaves_key_open, only_connection_of_start,
+};
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::keyring::UnusableKey;

@@ -3,7 +3,7 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading;
-use crate::diagnose::paused::fenced_owner;
+use crate::diagnose::live::paused::fenced_owner;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{RbdDriver, Role};

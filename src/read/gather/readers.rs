@@ -1,8 +1,8 @@
 //! Adds the evidence that a start, or another user of its disks on this node, does not write
-//! ([`crate::diagnose::second_writer`]). Whatever cannot be read is left out, and so excuses no
+//! ([`crate::diagnose::clients::second_writer`]). Whatever cannot be read is left out, and so excuses no
 //! client.
 
-use crate::diagnose::second_writer::is_recorded_reader;
+use crate::diagnose::clients::second_writer::is_recorded_reader;
 use crate::facts::client_evidence::WatchOwner;
 use crate::facts::krbd::holders::{Holder, Process};
 use crate::facts::lock_owner::is_expected_open;

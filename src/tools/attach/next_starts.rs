@@ -1,8 +1,8 @@
-//! Finds the guests whose next start the hook would refuse ([`crate::diagnose::after_attach`]).
+//! Finds the guests whose next start the hook would refuse ([`crate::diagnose::guests::after_attach`]).
 
 use crate::base::reading::Reading;
-use crate::diagnose::after_attach::foreseen_refusal;
-use crate::diagnose::own_hookscript::own_hookscript;
+use crate::diagnose::guests::after_attach::foreseen_refusal;
+use crate::diagnose::guests::own_hookscript::own_hookscript;
 use crate::facts::survey::Survey;
 use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::read::pve::node::{guests_of_node, node_name, running};

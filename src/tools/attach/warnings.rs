@@ -1,6 +1,6 @@
 //! What `attach` tells the administrator before it changes a guest.
 
-use crate::diagnose::write_caches;
+use crate::diagnose::live::write_caches;
 use crate::rbd::findings::Advice;
 use crate::read::guest_caches::cached_disks;
 use crate::read::pve::load::load;

@@ -11,7 +11,7 @@ use crate::change::steps::new_default::{MonitorDefault, NewDefault};
 use crate::commands::cli::Defaults;
 use crate::commands::confirm::confirm;
 use crate::commands::show;
-use crate::diagnose::external_cluster::ClusterRoute;
+use crate::diagnose::remedies::external_cluster::ClusterRoute;
 use crate::facts::ceph::conf::{difference, effective_setting, settings, with_global};
 use crate::facts::krbd::KernelFacts;
 use crate::facts::pve::connection::Connection;

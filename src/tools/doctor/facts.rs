@@ -1,7 +1,7 @@
 //! The facts about this node that `doctor` reports on.
 
 use crate::base::reading::Reading;
-use crate::diagnose::write_caches::CachedDisk;
+use crate::diagnose::live::write_caches::CachedDisk;
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::ImageReading;

@@ -4,7 +4,7 @@
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Origin, Reading, error_text};
 use crate::change::image_meta::this_boot;
-use crate::diagnose::write_caches::CachedDisk;
+use crate::diagnose::live::write_caches::CachedDisk;
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::mon_reachability::MonReachability;

@@ -7,7 +7,7 @@
 
 use crate::base::command::Command;
 use crate::base::reading::Reading;
-use crate::diagnose::external_cluster::ClusterRoute;
+use crate::diagnose::remedies::external_cluster::ClusterRoute;
 use crate::facts::ceph::keyring::{ADMIN, AES256K, KeyType};
 use crate::rbd::address::host_of;
 use crate::rbd::findings::ShellLine;

@@ -122,7 +122,7 @@ impl QemuBlockGraph {
         self.drives.iter().find(|drive| drive.key == key)
     }
 
-    /// Returns the drives as [`crate::diagnose::write_caches`] needs them.
+    /// Returns the drives as [`crate::diagnose::live::write_caches`] needs them.
     pub fn drive_states(&self) -> Vec<DriveState> {
         self.drives.iter().map(QemuDrive::state).collect()
     }

@@ -1,8 +1,9 @@
 //! Tests each condition under which a start does without the second check of a lock's owner.
 
 use super::*;
+use crate::diagnose::clients::lock_takeover;
+use crate::diagnose::diagnose;
 use crate::diagnose::start_verdict::StartVerdict;
-use crate::diagnose::{diagnose, lock_takeover};
 use crate::facts::survey::DisabledFeatures;
 use crate::plan::order::plan;
 use crate::rbd::action::ActionResult;

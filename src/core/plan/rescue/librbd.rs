@@ -9,8 +9,8 @@
 //! waits for the image's lock fails within four seconds (Ceph 16, 18 and 20).
 
 use crate::base::reading::Reading;
-use crate::diagnose::image::ImageCase;
-use crate::diagnose::last_writer::{self, WriterDoubt};
+use crate::diagnose::images::image::ImageCase;
+use crate::diagnose::live::last_writer::{self, WriterDoubt};
 use crate::facts::ceph::image::{ImageFacts, ImageReading};
 use crate::facts::ceph::image_meta::GuestClient;
 use crate::facts::lock_owner::blocklist_of;

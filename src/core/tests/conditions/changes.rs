@@ -3,7 +3,7 @@
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading::Known;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::image::ImageCase;
+use crate::diagnose::images::image::ImageCase;
 use crate::diagnose::safety;
 use crate::facts::survey::Survey;
 use crate::plan::change_source::{ChangeSource, RepairFindings, allow_now};

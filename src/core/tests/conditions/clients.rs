@@ -1,12 +1,12 @@
 //! What an image's watchers are taken for, and what happens to a lock without a watch.
 
 use crate::base::reading::Reading::Known;
+use crate::diagnose::clients::lock::findings;
+use crate::diagnose::clients::second_writer::excuse_holder;
+use crate::diagnose::clients::watch_of_failed_start::{left_by_failed_start, start_note};
+use crate::diagnose::clients::watchers::{ImageClients, WatcherKind};
 use crate::diagnose::finding::Finding;
-use crate::diagnose::image::ImageCase;
-use crate::diagnose::lock::findings;
-use crate::diagnose::second_writer::excuse_holder;
-use crate::diagnose::watch_of_failed_start::{left_by_failed_start, start_note};
-use crate::diagnose::watchers::{ImageClients, WatcherKind};
+use crate::diagnose::images::image::ImageCase;
 use crate::facts::ceph::manager::Manager;
 use crate::facts::client_evidence::WatchesOfLastStart;
 use crate::facts::pve::guest::RbdDriver;

@@ -2,8 +2,8 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading::Known;
-use crate::diagnose::device::{self, DeviceState};
-use crate::diagnose::unmapping::{allow_unmap, unmap_by_hand};
+use crate::diagnose::kernel::device::{self, DeviceState};
+use crate::diagnose::kernel::unmapping::{allow_unmap, unmap_by_hand};
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::holders::Holder;
 use crate::facts::pve::guest::{RbdDriver, Role};

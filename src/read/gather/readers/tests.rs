@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::base::reading::{Failure, Reading};
-use crate::diagnose::second_writer::purpose_of;
+use crate::diagnose::clients::second_writer::purpose_of;
 use crate::read::krbd::programs::of_ceph;
 use crate::samples::sample_survey;
 use crate::testing::fake_qemu::FakeQemu;

@@ -3,7 +3,7 @@
 
 use crate::base::quote::quoted;
 use crate::base::reading::Reading;
-use crate::diagnose::write_caches;
+use crate::diagnose::live::write_caches;
 use crate::facts::pve::guest::{Guest, Role};
 use crate::facts::pve::our_snippet::ours;
 use crate::legacy::own_script_files::{self, ScriptOwner};

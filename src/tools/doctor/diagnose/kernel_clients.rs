@@ -2,7 +2,7 @@
 //! too late for, and which images still have the `noshare` that it added.
 
 use crate::base::reading::Reading;
-use crate::diagnose::maps_without_hook::{hook_too_late, is_left_over};
+use crate::diagnose::kernel::maps_without_hook::{hook_too_late, is_left_over};
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::krbd::Mapping;
 use crate::facts::survey::{DiskFacts, Survey};

@@ -1,7 +1,7 @@
 //! `doctor` checks of a storage's cephx key: its type, and which programs on this node can use it.
 
 use crate::base::reading::Reading;
-use crate::diagnose::keys::{code_of, cure_without_keys_repair};
+use crate::diagnose::access::keys::{code_of, cure_without_keys_repair};
 use crate::facts::ceph::keyring::{KeyType, Keyring};
 use crate::facts::krbd::key_types;
 use crate::facts::pve::guest::{Disk, RbdDriver};

@@ -9,7 +9,7 @@ mod node;
 mod storages;
 
 use crate::diagnose::causes::ignored_key_behind;
-use crate::diagnose::external_cluster::ClusterRoute;
+use crate::diagnose::remedies::external_cluster::ClusterRoute;
 use crate::rbd::findings::{Advice, Code, Severity, ShellLine};
 use crate::settings::Problem;
 use crate::settings::origin::SwitchedOff;

@@ -4,7 +4,7 @@
 use crate::base::command::Command;
 use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Reading};
-use crate::diagnose::connection_failure::Attempt;
+use crate::diagnose::access::connection_failure::Attempt;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::caps::{ALL, caps_command, caps_template, may_blocklist, template_remark};
 use crate::facts::ceph::cluster::ClusterFacts;

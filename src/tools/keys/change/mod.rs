@@ -10,7 +10,7 @@ use crate::change::ceph_conf;
 use crate::change::permitted::{back_up_keyring, run_command, write_config};
 use crate::change::quorum::{has_quorum_for_step, refuse, refuse_step};
 use crate::change::steps::key_step::KeyStep;
-use crate::diagnose::external_cluster::ClusterRoute;
+use crate::diagnose::remedies::external_cluster::ClusterRoute;
 use crate::facts::ceph::conf::{settings, with_setting};
 use crate::facts::ceph::keyring::{ADMIN, has_same_key, holders};
 use crate::facts::pve::connection::Connection;

@@ -9,7 +9,7 @@ use crate::change::quorum::refuse;
 use crate::change::steps::key_step::{KeyStep, creation};
 use crate::commands::cli;
 use crate::commands::history;
-use crate::diagnose::external_cluster::ClusterRoute;
+use crate::diagnose::remedies::external_cluster::ClusterRoute;
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::keyring::{AES, AES256K, KeyType, read_key, type_of};
 use crate::facts::pve::connection::Connection;

@@ -7,7 +7,7 @@ use crate::base::reading::Reading;
 use crate::change::quorum::refuse;
 use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli;
-use crate::diagnose::keys::is_on_every_node;
+use crate::diagnose::access::keys::is_on_every_node;
 use crate::facts::ceph::keyring::ADMIN;
 use crate::rbd::findings::Advice;
 use crate::read::ceph::qemu_keyring::{by_name, file, is_accepted, lacking, second_key};

@@ -4,7 +4,7 @@ use crate::base::secret::without_keys;
 use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli::ChangeOptions;
 use crate::commands::confirm::confirm;
-use crate::diagnose::external_cluster::ClusterRoute;
+use crate::diagnose::remedies::external_cluster::ClusterRoute;
 use crate::facts::ceph::conf::settings;
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::RunId;

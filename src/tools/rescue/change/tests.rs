@@ -69,7 +69,7 @@ fn the_lock_of_a_disks_image_covers_its_device_also_after_the_pool_was_renamed()
         "client_address": "10.0.0.11:0/5", "client": 5,
     }))
     .unwrap();
-    let unmap = crate::diagnose::unmapping::unmap(&device);
+    let unmap = crate::diagnose::kernel::unmapping::unmap(&device);
     survey.node.kernel.mappings = Reading::Known(vec![device].into());
     let look = scene_without_qemu(survey);
     let turn = Turn { images: &images.unwrap(), step: &RescueStep::Resume, look: &look };

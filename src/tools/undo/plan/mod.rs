@@ -9,8 +9,8 @@ mod image_past;
 mod tests;
 
 use crate::base::reading::Reading;
-use crate::diagnose::image::ImageCase;
-use crate::diagnose::object_map::flag_and_rebuild;
+use crate::diagnose::images::image::ImageCase;
+use crate::diagnose::images::object_map::flag_and_rebuild;
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::run_id::RunId;
