@@ -7,11 +7,11 @@
 pub mod boots;
 pub mod deferred_starts;
 pub mod last_start;
-pub mod own_script;
 pub mod permit;
 pub mod run_files;
 pub mod run_lock;
 pub mod runs;
+pub mod script_success;
 pub mod unrecorded;
 pub mod valid_settings;
 

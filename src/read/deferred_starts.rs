@@ -8,7 +8,7 @@ use crate::facts::krbd::Mapping;
 use crate::facts::krbd::holders::Holder;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{Disk, DiskUsage, Guest};
-use crate::journal::own_script::read_success;
+use crate::journal::script_success::read_success;
 use crate::read::krbd::holders::read_holders;
 use crate::read::krbd::sysfs;
 use crate::read::pve::claims::read_claims;

@@ -18,7 +18,7 @@ const ROOMS: [&str; 16] = [
 /// The files outside the tools that have to call `legacy`, which is in the same layer as `change`.
 const CALLS_LEGACY: [&str; 4] = [
     "read::disabled_features",
-    "change::hook::own_script",
+    "change::hook::script_runner",
     "change::permitted::files",
     "change::steps::attach_step",
 ];
@@ -129,7 +129,7 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
     ),
     (
         r"\b(exec_program|pass_through)\b",
-        &["change::hook::own_script", "sys"],
+        &["change::hook::script_runner", "sys"],
         "only a guest's own script is run without a permit",
     ),
     (

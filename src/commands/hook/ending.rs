@@ -3,7 +3,7 @@
 //!
 //! The guest's own script runs first in pre-start, pre-stop and post-stop, and last otherwise. It
 //! has no time limit. If it fails in pre-start, the hook ends the same way and checks nothing.
-//! If it has succeeded there, the later tries of one `start` command skip it ([`own_script`]).
+//! If it has succeeded there, the later tries of one `start` command skip it ([`script_decisions`]).
 //! Its yes does not outlast the start of another guest with the same disk, which is then a reason
 //! to refuse ([`Ending::refusal_for_other_guest`]).
 //!
@@ -43,14 +43,14 @@
 
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
-use crate::change::hook::own_script::{OwnScript, Script};
 use crate::change::hook::phase::HookPhase;
+use crate::change::hook::script_runner::{OwnScript, Script};
 use crate::change::hook::verdict_fd::VerdictFd;
 use crate::change::own_maps;
 use crate::commands::cli::Hook;
 use crate::commands::hook::messages::{say, tell_would_act_unknown};
-use crate::commands::hook::own_script;
 use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
+use crate::commands::hook::script_decisions;
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
@@ -175,7 +175,7 @@ impl Ending {
             }
             Err(error) => {
                 let exit = self.fail_for_own_script(&error);
-                if let Some(advice) = own_script::advice_if_missing(&self.root, self.vmid) {
+                if let Some(advice) = script_decisions::advice_if_missing(&self.root, self.vmid) {
                     say(&advice.text());
                 }
                 exit
@@ -189,7 +189,7 @@ impl Ending {
         wait: &PmxcfsWait<'_>,
         read_first: impl FnOnce() -> Option<T>,
     ) -> Result<Option<T>> {
-        let Some(script) = own_script::find_script(&self.own_script, wait)? else {
+        let Some(script) = script_decisions::find_script(&self.own_script, wait)? else {
             return Ok(None);
         };
         let read = read_first();
@@ -221,7 +221,7 @@ impl Ending {
             return None;
         }
         let vmid = self.vmid;
-        let other = own_script::started_meanwhile(&self.root, vmid, &success)?;
+        let other = script_decisions::started_meanwhile(&self.root, vmid, &success)?;
         let exit = self.refuse(Exit::Refused);
         log::info!("guest {vmid}: start refused, because guest {other} has been started");
         say(&format!(
@@ -387,7 +387,7 @@ impl Ending {
     /// If the script fails, this process ends the same way, so that Proxmox VE sees its status.
     fn run_before_start(&self, script: &Script) -> Result<ScriptSuccess> {
         let volid = &script.volid;
-        if let Some(success) = own_script::earlier_success(&self.root, self.vmid, volid) {
+        if let Some(success) = script_decisions::earlier_success(&self.root, self.vmid, volid) {
             say(&format!("{volid} {SCRIPT_SKIPPED}"));
             self.verdict_fd.report_own_script_done();
             return Ok(success);
@@ -402,13 +402,13 @@ impl Ending {
         }
         self.verdict_fd.report_own_script_done();
         let success = ScriptSuccess { script: volid.clone(), began, at: since_boot() };
-        own_script::note_success(&self.root, self.vmid, &success);
+        script_decisions::note_success(&self.root, self.vmid, &success);
         Ok(success)
     }
 
     fn with_own_script(&self, run: impl FnOnce(&Script) -> Result<()>) -> Exit {
         let wait = PmxcfsWait::outside_start(&self.root, self.vmid);
-        let script = match own_script::find_script(&self.own_script, &wait) {
+        let script = match script_decisions::find_script(&self.own_script, &wait) {
             Ok(Some(script)) => script,
             Ok(None) => return Exit::Ready,
             Err(error) => return self.fail_for_own_script(&error),

@@ -9,10 +9,10 @@ mod container_lock;
 mod ending;
 mod messages;
 mod other_phases;
-mod own_script;
 mod pmxcfs_wait;
 mod post_stop;
 mod pre_start;
+mod script_decisions;
 mod unfinished;
 mod would_act;
 
@@ -42,7 +42,7 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     let call = HookCall::read(root, options);
     // This comes before the guest's own script, which may start the guest again from post-stop.
     if matches!(options.phase, HookPhase::PostStart | HookPhase::PostStop) {
-        own_script::forget_success(root, options.vmid);
+        script_decisions::forget_success(root, options.vmid);
     }
     match options.phase {
         HookPhase::PreStart => {

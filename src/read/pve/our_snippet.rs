@@ -3,7 +3,7 @@
 //!
 //! The name also encodes the guest's own script, the one that it had before:
 //! `rbd-preflight+STORAGE+NAME` for `STORAGE:snippets/NAME`
-//! ([`crate::change::hook::own_script`] explains why).
+//! ([`crate::change::hook::script_runner`] explains why).
 
 use crate::base::reading::Failure;
 use crate::facts::pve::our_snippet::{MARK, NAME, innermost, ours};

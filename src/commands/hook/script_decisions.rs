@@ -3,13 +3,13 @@
 
 use crate::base::quote::quoted;
 use crate::base::reading::{Failure, error_text};
-use crate::change::hook::own_script::{OwnScript, Script};
+use crate::change::hook::script_runner::{OwnScript, Script};
 use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
 use crate::facts::pve::our_snippet::ours;
 use crate::flow::deadlines::{LAST_LOOK, SCRIPT_ANSWER_HOLDS};
 use crate::flow::deferred_starts::rivals::started_since_script;
 use crate::flow::world::NodeReader;
-use crate::journal::own_script::{read_success, remove_success, write_success};
+use crate::journal::script_success::{read_success, remove_success, write_success};
 use crate::node::files::NodeFiles;
 use crate::plan::tries::{RUN_SCRIPT_AGAIN, ScriptSuccess};
 use crate::rbd::findings::Advice;
