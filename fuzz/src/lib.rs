@@ -122,7 +122,7 @@ pub fn storage_cfg(data: &[u8]) {
         );
         let connection = Connection::unknown(storage);
         let arguments = rbd_arguments(storage, &connection);
-        assert!(arguments.len() % 2 == 0, "options and values in pairs: {arguments:?}");
+        assert!(arguments.len().is_multiple_of(2), "options and values in pairs: {arguments:?}");
         assert!(arguments.iter().step_by(2).all(|option| option.starts_with('-')), "{arguments:?}");
         mon_host(storage.monhost.as_deref().unwrap_or_default());
     }

@@ -444,8 +444,12 @@ mod tests {
     #[test]
     fn ten_times_the_usual_rules_are_judged_in_no_time() {
         let rule = |n: u32| {
-            let kind = if n % 2 == 0 { "node-affinity" } else { "resource-affinity" };
-            let more = if n % 2 == 0 { "nodes pve1,pve2\n\tstrict 1" } else { "affinity positive" };
+            let kind = if n.is_multiple_of(2) { "node-affinity" } else { "resource-affinity" };
+            let more = if n.is_multiple_of(2) {
+                "nodes pve1,pve2\n\tstrict 1"
+            } else {
+                "affinity positive"
+            };
             format!("{kind}: r{n}\n\tresources vm:{n},vm:{}\n\t{more}\n\n", n + 1000)
         };
         let rules: String = (100..300).map(rule).collect();

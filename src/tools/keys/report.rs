@@ -292,11 +292,11 @@ mod tests {
     fn disk(guest: u32, key: Option<HeldKey>) -> OpenDisk {
         OpenDisk {
             guest,
-            kind: if guest % 20 == 0 { Kind::Lxc } else { Kind::Qemu },
+            kind: if guest.is_multiple_of(20) { Kind::Lxc } else { Kind::Qemu },
             node: format!("pve{}", 1 + guest % 3),
             disk: "scsi0".into(),
             storage: "vms".into(),
-            access: if guest % 20 == 0 { RbdDriver::Krbd } else { RbdDriver::Librbd },
+            access: if guest.is_multiple_of(20) { RbdDriver::Krbd } else { RbdDriver::Librbd },
             clients: Vec::new(),
             key,
         }

@@ -157,7 +157,7 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
         guest.has_process = false;
         guest.plan.own_failures -= 1;
         // Only a QEMU that has come up far enough is followed by a post-stop.
-        if guest.plan.own_failures % 2 == 0 {
+        if guest.plan.own_failures.is_multiple_of(2) {
             guest.post_stop();
         }
         guest.watched_until = Some(p.time() + WATCH_TIMEOUT);

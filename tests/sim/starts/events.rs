@@ -119,10 +119,9 @@ fn start_in_calm(p: &Process, vmid: u32) {
 fn happen(p: &Process, event: Event) {
     let home = |vmid| p.machine().guest(vmid).node;
     if let Event::Start(vmid) | Event::StartByHa(vmid) | Event::StartWithTries { vmid, .. } = event
+        && p.machine().guest(vmid).qemu != [None; 2]
     {
-        if p.machine().guest(vmid).qemu != [None; 2] {
-            let _ = pve::stop(p, home(vmid), vmid, false);
-        }
+        let _ = pve::stop(p, home(vmid), vmid, false);
     }
     let is_listed = p.machine().scenario.lists_outsider();
     match event {

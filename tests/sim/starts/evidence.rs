@@ -170,7 +170,7 @@ impl Tool<'_> {
             let has_chance = !cluster.scenario.is_quiet
                 && (!is_named(&disk) || watchers(disk).iter().any(is_own));
             let by_chance = move |it: &Watcher| {
-                has_chance && it.cookie % 2 == 0 && cluster.process_of(it).is_some()
+                has_chance && it.cookie.is_multiple_of(2) && cluster.process_of(it).is_some()
             };
             watchers(disk).iter().filter(move |it| is_own(it) || by_chance(it))
         });
