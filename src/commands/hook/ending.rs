@@ -3,9 +3,9 @@
 //!
 //! The guest's own script runs first in pre-start, pre-stop and post-stop, and last otherwise. It
 //! has no time limit. If it fails in pre-start, the hook ends the same way and checks nothing.
-//! If it has succeeded there, the later tries of one `start` command skip it ([`script_decisions`]).
-//! Its yes does not outlast the start of another guest with the same disk, which is then a reason
-//! to refuse ([`Ending::refusal_for_other_guest`]).
+//! If it has succeeded there, the later tries of one `start` command skip it
+//! ([`script_decisions`]). Its yes does not outlast the start of another guest with the same disk,
+//! which is then a reason to refuse ([`Ending::refusal_for_other_guest`]).
 //!
 //! After that, it matters whether a check has found a reason to refuse the start, which no later
 //! check has seen gone ([`Ending::set_reasons`]).

@@ -1,5 +1,5 @@
-//! The safety rules for changing a guest's images. [`crate::diagnose::clients::lock_takeover`] has the rules for a
-//! lock whose owner may be alive.
+//! The safety rules for changing a guest's images. [`crate::diagnose::clients::lock_takeover`] has
+//! the rules for a lock whose owner may be alive.
 //!
 //! `diagnose` checks both before it proposes a change, and `change` checks them again on a fresh
 //! survey just before it makes one. `rescue` works on running guests and has its own rules

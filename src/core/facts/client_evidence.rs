@@ -1,7 +1,7 @@
 //! Local evidence about the Ceph clients of a guest's images: this node's boots and processes, and
 //! the guest's last start. [`super::previous_boot_clients`] and
-//! [`crate::diagnose::clients::watch_of_failed_start`] draw the conclusions. Missing evidence proves
-//! nothing.
+//! [`crate::diagnose::clients::watch_of_failed_start`] draw the conclusions. Missing evidence
+//! proves nothing.
 
 use crate::base::reading::Reading;
 use crate::facts::last_start::StartNote;

@@ -326,7 +326,7 @@ pub struct DiskFacts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager: Option<Manager>,
     /// The search for the lock's owner on other images. Only made if the owner does not watch this
-    /// image and nothing else shows whether it is alive ([`crate::diagnose::clients::lock_takeover`]).
+    /// image and nothing else shows whether it is alive (`diagnose::lock_takeover`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_owner: Option<OwnerLook>,
 }

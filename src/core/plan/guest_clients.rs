@@ -2,8 +2,8 @@
 //! metadata. No I/O.
 //!
 //! The next start needs two facts that can no longer be observed by then: whether krbd kept the
-//! object map up to date ([`crate::diagnose::images::object_map`]), and which client died if QEMU was
-//! killed or the node lost power.
+//! object map up to date ([`crate::diagnose::images::object_map`]), and which client died if QEMU
+//! was killed or the node lost power.
 
 use crate::base::reading::Reading;
 use crate::diagnose::clients::second_writer::{is_recorded_reader, purpose_of};

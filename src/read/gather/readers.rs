@@ -1,6 +1,6 @@
 //! Adds the evidence that a start, or another user of its disks on this node, does not write
-//! ([`crate::diagnose::clients::second_writer`]). Whatever cannot be read is left out, and so excuses no
-//! client.
+//! ([`crate::diagnose::clients::second_writer`]). Whatever cannot be read is left out, and so
+//! excuses no client.
 
 use crate::diagnose::clients::second_writer::is_recorded_reader;
 use crate::facts::client_evidence::WatchOwner;

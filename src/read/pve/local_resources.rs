@@ -415,9 +415,7 @@ pub fn lacks(
     let lack = |need: &Need| {
         let (mut severity, mut text) = judge.find(&need.what).err()?;
         // If Proxmox VE ignores the line, the guest starts without what the line asks for.
-        if severity == Severity::Blocker
-            && let Some(doubt) = &need.doubt
-        {
+        if let (Severity::Blocker, Some(doubt)) = (severity, &need.doubt) {
             severity = Severity::Warning;
             text += &format!("; but Proxmox VE may ignore this line: {doubt}");
         }

@@ -1,4 +1,5 @@
-//! Finds the guests whose next start the hook would refuse ([`crate::diagnose::guests::after_attach`]).
+//! Finds the guests whose next start the hook would refuse
+//! ([`crate::diagnose::guests::after_attach`]).
 
 use crate::base::reading::Reading;
 use crate::diagnose::guests::after_attach::foreseen_refusal;

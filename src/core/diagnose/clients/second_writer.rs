@@ -4,8 +4,8 @@
 //! The lock neither proves nor excludes a writer. A read-only QEMU takes it to find out what is
 //! allocated, and a writable one not before its first write. So a client counts as a writer unless
 //! there is evidence about its very watch. An excused client still forbids changes to the image
-//! ([`crate::diagnose::safety`]), so mapping it is left to Proxmox VE. The one exception is a silent writer's
-//! lock, which a start breaks beside readers ([`crate::diagnose::clients::lock`]).
+//! ([`crate::diagnose::safety`]), so mapping it is left to Proxmox VE. The one exception is a
+//! silent writer's lock, which a start breaks beside readers ([`crate::diagnose::clients::lock`]).
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::kernel::device::{self, DeviceState};

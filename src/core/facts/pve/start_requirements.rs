@@ -75,7 +75,7 @@ impl MissingResource {
     /// Downgrades a blocker to a warning if a hookscript could provide the resource before the
     /// start, for example by mounting a directory or setting up a bridge.
     pub fn allow_for_hookscript(&mut self) {
-        if self.kind == MissingResourceKind::Other && self.severity == Severity::Blocker {
+        if let (MissingResourceKind::Other, Severity::Blocker) = (self.kind, self.severity) {
             self.severity = Severity::Warning;
             self.text += "; the start fails unless the guest's hookscript provides it";
         }
