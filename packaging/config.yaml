@@ -63,6 +63,7 @@
 # If Ceph is not ready at boot, the tool defers a guest's start until Ceph serves its disks. This is how long after the
 # boot it keeps trying. 0 turns deferred starts off. At boot, the hook then waits for Ceph until `deadline`, and lets
 # Proxmox VE try the start. If Ceph is still not ready, that start fails, and the tool does not retry it.
+# A guest that is held up for more than five minutes waits for you instead, if you have stepped in.
 #late_start: 86400
 
 # Whether the hook maps a guest's krbd disks before the start. The hook maps all of them at once, and retries if a map
@@ -97,10 +98,12 @@
 # `cluster-unreachable` covers `monitor-name-unresolved`.
 #ignore: []
 
-# The disks that several VMs write to on purpose, with a cluster file system, such as `[scsi1]`. Put this setting under
-# `guests`, for each of these VMs. The hook then lets the VM start no matter which other clients write to the disk. The
-# image must not have the feature exclusive-lock (create it with `rbd create --image-shared`). Keep it on a storage
-# without `krbd`, because Proxmox VE turns that feature on when it maps an image.
+# The disks that several guests write to on purpose, such as `[scsi1]` with a cluster file system. Put this setting under
+# `guests`, for each of these guests. Another guest with that disk then no longer keeps this one from starting. That
+# holds for any storage, for a passed-through disk, and for a container's mount point outside Ceph, such as `[mp0]`.
+# For a VM's disk on Ceph, the hook lets the VM start no matter which other clients write to it. The image must not have
+# the feature exclusive-lock (create it with `rbd create --image-shared`). Keep it on a storage without `krbd`, because
+# Proxmox VE turns that feature on when it maps an image.
 #shared_disks: []
 
 # The IP addresses of hosts that only read images, such as a backup server. The guest may then start while a client on

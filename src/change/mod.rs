@@ -22,6 +22,7 @@ pub mod session;
 pub mod snippet;
 pub mod start_guest;
 pub mod steps;
+pub mod terminals;
 #[cfg(test)]
 pub(crate) mod tests;
 

@@ -3,10 +3,11 @@
 //! | file | written by | content |
 //! |---|---|---|
 //! | `put-off,VMID` | the hook | that the guest has to wait, and in which episode |
-//! | `late-start-ledger.json` | the service | each guest's state, and who began each bulk start |
+//! | `late-start-request.json` | `start --all --onboot` | the guests that a person has asked for |
+//! | `late-start-ledger.json` | the service | each guest's state, and what people have done |
 //! | `late-start` | | the service's lock |
 
-use crate::flow::deferred_starts::ledger::{HookNote, Ledger};
+use crate::flow::deferred_starts::ledger::{HookNote, Ledger, PersonRequest};
 use crate::journal::run_files::{read_json, write_json};
 use crate::sys::private_dir::{PrivateDir, RUN, lock_within};
 use crate::sys::root::Root;
@@ -22,6 +23,7 @@ use std::time::Duration;
 pub const UNIT: &str = "rbd-preflight-late-start.service";
 const LOCK: &str = "late-start";
 const LEDGER: &str = "late-start-ledger.json";
+const REQUEST: &str = "late-start-request.json";
 /// The name of a note, before the guest's VMID.
 const NOTE: &str = "put-off,";
 /// How long to retry the lock. A hook holds it briefly to test whether the service is running.
@@ -74,6 +76,14 @@ pub fn read_notes(root: &Root) -> Result<BTreeMap<u32, HookNote>> {
         }
     }
     Ok(notes)
+}
+
+pub fn write_request(root: &Root, request: &PersonRequest) -> Result<()> {
+    write_json(root, REQUEST, request)
+}
+
+pub fn read_request(root: &Root) -> Result<Option<PersonRequest>> {
+    read_json(root, REQUEST)
 }
 
 pub fn write_ledger(root: &Root, ledger: &Ledger) -> Result<()> {

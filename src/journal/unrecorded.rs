@@ -47,7 +47,7 @@ pub struct SnippetFile {
     pub mount_point: Option<String>,
 }
 
-/// A file that this tool keeps for itself outside its own directories.
+/// A file outside this tool's own directories that has only what the tool writes there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnFile {
     /// A node's reboot reservation.
@@ -62,6 +62,8 @@ pub enum OwnFile {
     Snippet { file: String },
     /// The metrics, in the file that the administrator has named.
     Metrics { file: PathBuf },
+    /// A notice on the terminal that has this name below /dev.
+    Terminal { name: String },
 }
 
 /// Sets or removes one of this tool's keys in an image's metadata.

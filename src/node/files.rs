@@ -1,11 +1,10 @@
 //! The real node's files as [`crate::flow`] reads them, with the settings applied.
 
 use crate::facts::boot::{GuestFacts, HaState, TaskFacts};
-use crate::facts::claims::DeviceMount;
-use crate::flow::deferred_starts::ledger::{HookNote, Ledger};
+use crate::flow::deferred_starts::ledger::{HookNote, Ledger, PersonRequest};
 use crate::flow::deferred_starts::node_reading::{NodeReading, apply_settings};
-use crate::flow::world::{BootStatus, NodeReader};
-use crate::journal::deferred_starts::{read_ledger, read_notes, service_runs};
+use crate::flow::world::{BootStatus, MountScan, NodeReader};
+use crate::journal::deferred_starts::{read_ledger, read_notes, read_request, service_runs};
 use crate::read::deferred_starts::{read_guests, read_mounts, silent_vms};
 use crate::read::pve::task_log::Tasks;
 use crate::read::settings::load_readable_settings;
@@ -66,6 +65,10 @@ impl NodeReader for NodeFiles {
         read_notes(&self.root)
     }
 
+    fn request(&self) -> Result<Option<PersonRequest>> {
+        read_request(&self.root)
+    }
+
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
         let mut hand_backs = self.hand_backs.borrow_mut();
         hand_backs.retain(|_, thread| !thread.is_finished());
@@ -86,7 +89,7 @@ impl NodeReader for NodeFiles {
         silent_vms(&self.root, vmids)
     }
 
-    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> MountScan {
         read_mounts(&self.root, devices)
     }
 

@@ -1,22 +1,26 @@
 //! The [`World`] implementation that runs deferred starts on a real node.
 
 use crate::base::reading::error_text;
+use crate::change::terminals::write_to_terminal;
 use crate::change::{deferred_starts, ha_hand_back, session};
+use crate::facts::activity::Activity;
 use crate::facts::boot::Units;
 use crate::facts::outage::Outage;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::PMXCFS_WAIT;
-use crate::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
-use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
+use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, HookNote, Ledger};
+use crate::flow::world::{BootStatus, Clock, FlowEvent, NodeReader, World};
 use crate::journal::deferred_starts::{write_ledger, write_note};
 use crate::node::files::NodeFiles;
 use crate::node::mail::mail_root;
 use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::{GuestReport, assess};
-use crate::read::deferred_starts::read_units;
-use crate::read::pve::node::all_guests;
+use crate::read::deferred_starts::{read_activity, read_units};
+use crate::read::pve::node::{all_guests, node_name};
+use crate::read::terminals::read_terminals;
 use crate::report::deferred_starts::{
-    closed_line, finished_mail, given_up_mail, line, waiting_mail, why_not_started,
+    OwnScripts, closed_line, doubt_line, doubt_mail, finished_mail, given_up_mail,
+    left_to_person_mail, left_to_person_notice, line, waiting_mail, why_not_started,
 };
 use crate::report::layout::listed;
 use crate::settings::policy::Policy;
@@ -42,11 +46,52 @@ impl RealWorld {
         Self { files: NodeFiles::new(root), say, last_error: RefCell::default() }
     }
 
-    /// Returns the guests that have their own hookscript, as far as that can be read.
-    fn guests_with_script(&self) -> BTreeSet<u32> {
+    /// Returns what a mail needs to know about the guests' own hookscripts, as far as that can be
+    /// read.
+    fn own_scripts(&self, status: &BootStatus) -> OwnScripts {
         let mut guests = self.files.guests().unwrap_or_default();
         guests.retain(|_, guest| guest.claims.script.is_some());
-        guests.into_keys().collect()
+        let mut files = all_guests(&self.files.root).unwrap_or_default();
+        files.retain(|file| status.unrun_scripts.contains(&file.vmid));
+        OwnScripts {
+            guests: guests.into_keys().collect(),
+            unrun: files.iter().map(|file| (file.vmid, file.kind)).collect(),
+        }
+    }
+
+    /// Logs the guests that no longer wait, and tells people about those that need them.
+    fn report_closed(&self, closed: &[(u32, CloseReason)], status: &BootStatus) {
+        let root = &self.files.root;
+        let mut given_up = Vec::new();
+        let mut is_any_left_to_person = false;
+        for (vmid, close_reason) in closed {
+            (self.say)(&closed_line(*vmid, close_reason));
+            if let CloseReason::LeftToPerson(_) = close_reason {
+                is_any_left_to_person = true;
+            } else if close_reason.needs_attention() {
+                given_up.push((*vmid, close_reason));
+            }
+        }
+        if is_any_left_to_person {
+            self.tell_terminals(status);
+            let scripts = self.own_scripts(status);
+            mail_root(root, |node, to| left_to_person_mail(node, to, status, &scripts));
+        }
+        if !given_up.is_empty() {
+            let scripts = self.own_scripts(status);
+            mail_root(root, |node, to| given_up_mail(node, to, &given_up, &scripts));
+        }
+    }
+
+    /// Tells everybody who is logged in which guests wait for a person.
+    fn tell_terminals(&self, status: &BootStatus) {
+        let root = &self.files.root;
+        let notice = left_to_person_notice(&node_name(root).unwrap_or_default(), status);
+        for name in read_terminals(root).unwrap_or_default() {
+            if let Err(error) = write_to_terminal(root, &name, &notice) {
+                log::warn!("the notice did not reach the terminal {name}: {error}");
+            }
+        }
     }
 }
 
@@ -67,6 +112,10 @@ impl World for RealWorld {
 
     fn units(&self) -> Result<Units> {
         read_units(&self.files.root)
+    }
+
+    fn activity(&self) -> Activity {
+        read_activity(&self.files.root)
     }
 
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
@@ -127,7 +176,8 @@ impl World for RealWorld {
             )),
             FlowEvent::Waiting(status) => say(&line(status)),
             FlowEvent::WaitingLong(status) => {
-                mail_root(root, |node, to| waiting_mail(node, to, status));
+                let scripts = self.own_scripts(status);
+                mail_root(root, |node, to| waiting_mail(node, to, status, &scripts));
             }
             FlowEvent::Starting(vmids) => {
                 say(&format!("the disks are ready: asking Proxmox VE to start {}", listed(vmids)));
@@ -139,15 +189,12 @@ impl World for RealWorld {
                 "guest {vmid} did not start, and will be tried again: {}",
                 error.unwrap_or("Proxmox VE made no attempt")
             )),
-            FlowEvent::Closed(closed) => {
-                closed
-                    .iter()
-                    .for_each(|(vmid, close_reason)| say(&closed_line(*vmid, close_reason)));
-                let given_up: Vec<_> = closed.iter().filter(|it| it.1.needs_attention()).collect();
-                if !given_up.is_empty() {
-                    let with_script = self.guests_with_script();
-                    mail_root(root, |node, to| given_up_mail(node, to, &given_up, &with_script));
-                }
+            FlowEvent::Closed(closed, status) => self.report_closed(closed, status),
+            FlowEvent::InDoubt(doubts) => {
+                doubts.iter().for_each(|(vmid, failure)| say(&doubt_line(*vmid, failure)));
+            }
+            FlowEvent::InDoubtForLong(doubts) => {
+                mail_root(root, |node, to| doubt_mail(node, to, doubts));
             }
             FlowEvent::Finished(status, was_mailed) => {
                 let summary = crate::report::deferred_starts::summary(status, since_boot());
@@ -191,6 +238,18 @@ pub fn disk_state(report: &GuestReport) -> DiskState {
     } else {
         DiskState::Ready
     }
+}
+
+/// Returns the storages that the reasons against a start are about.
+pub fn late_storages(report: &GuestReport) -> BTreeSet<String> {
+    let mut storages = BTreeSet::new();
+    for reason in report.start_verdict().reasons() {
+        storages.extend(reason.storages.iter().cloned());
+        let disks = report.survey.guest.disks.iter();
+        let of_reason = disks.filter(|disk| reason.disk.as_ref() == Some(&disk.key));
+        storages.extend(of_reason.map(|disk| disk.storage.clone()));
+    }
+    storages
 }
 
 #[cfg(test)]

@@ -1,17 +1,20 @@
 //! Reads this node's guests and systemd units for the deferred start logic in [`crate::flow`].
 
 use crate::base::command::Command;
-use crate::base::reading::Reading;
+use crate::base::reading::{Failure, Reading, error_text};
+use crate::facts::activity::Activity;
 use crate::facts::boot::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
 use crate::facts::claims::{Claims, DeviceMount};
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::holders::Holder;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{Disk, DiskUsage, Guest};
-use crate::journal::script_success::read_success;
+use crate::flow::world::MountScan;
+use crate::read::fsids::Fsids;
 use crate::read::krbd::holders::read_holders;
 use crate::read::krbd::sysfs;
-use crate::read::pve::claims::read_claims;
+use crate::read::pve::claims::{read_claims, read_outlines};
+use crate::read::pve::cluster_log::read_web_tasks;
 use crate::read::pve::config::parse_config;
 use crate::read::pve::ha::{self, StartMethod};
 use crate::read::pve::load::Index;
@@ -19,9 +22,12 @@ use crate::read::pve::node::{
     GuestFile, find_guest, guests_of_node, node_name, pve_has_quorum, running,
 };
 use crate::read::pve::start_trigger::BULK_START;
+use crate::read::pve::storage::StorageConfig;
 use crate::read::pve::task_log::Tasks;
 use crate::read::pve::{guest, io_error_status, storage};
+use crate::read::terminals::read_terminals;
 use crate::sys::boot::is_going_down;
+use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::process::ask;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
@@ -52,22 +58,18 @@ pub fn read_guests(
         file.node == node && running(root, file.kind, file.vmid) == Reading::Known(true)
     };
     let should_run = |guest: &Guest| {
-        let resource = managed.get(&guest.vmid);
-        !guest.template && resource.map_or(guest.onboot, |resource| resource.state == "started")
+        !guest.template && ha::starts_unattended(guest.onboot, managed.get(&guest.vmid))
     };
+    let clusters = cluster_names(root, &storages);
     let mut guests = BTreeMap::new();
     for file in guests_of_node(root, &node)? {
         let vmid = file.vmid;
-        let Ok(guest) = load(&file) else {
-            // The guest keeps its place in the queue until its config can be read.
-            let should_run = true;
-            let may_be_deferred = true;
-            let lock = Some(ConfigLock::Other);
-            guests.insert(
-                vmid,
-                GuestFacts { should_run, may_be_deferred, lock, ..Default::default() },
-            );
-            continue;
+        let (guest, claims) = match load_with_claims(root, &file, &storages) {
+            Ok(loaded) => loaded,
+            Err(failure) => {
+                guests.insert(vmid, unread_guest(failure, runs(&file)));
+                continue;
+            }
         };
         let written = guest.disks.iter().filter(|disk| disk.usage() == DiskUsage::ReadWrite);
         let specs: Vec<_> = written.filter_map(Disk::spec).collect();
@@ -87,13 +89,12 @@ pub fn read_guests(
             let runs = runs(other);
             sharers.push(DiskSharer { vmid: other.vmid, starts_unattended, runs, written });
         }
-        let claims = match guest.template {
-            true => Claims::default(),
-            false => read_claims(root, &file, &storages).unwrap_or_default(),
-        };
+        let mut own_clusters = clusters.clone();
+        own_clusters.retain(|storage, _| guest.disks.iter().any(|disk| disk.storage == *storage));
         let mut facts = GuestFacts {
             order: startup_order(root, &file).unwrap_or(u32::MAX),
             is_on_ceph: !guest.disks.is_empty(),
+            clusters: own_clusters,
             starts_unattended: should_run(&guest),
             should_run: should_run(&guest),
             may_be_deferred: true,
@@ -110,20 +111,62 @@ pub fn read_guests(
             mapped: mappings.iter().find(is_foreign).map(|mapping| mapping.id),
             sharers,
             claims,
-            edited: tasks.written_in_this_boot(&root.path(&file.file)),
-            script_ended: read_success(root, vmid).map(|success| success.at),
+            unread: None,
         };
-        let may_be_stopped = !facts.has_process || facts.lock == Some(ConfigLock::Backup);
-        if facts.edited.is_some()
-            && may_be_stopped
-            && tasks.was_written_in_backup(&logs, vmid, &root.path(&file.file))
-        {
-            facts.edited = None;
-        }
         adjust(&guest, &mut facts);
         guests.insert(vmid, facts);
     }
     Ok(guests)
+}
+
+fn load_with_claims(
+    root: &Root,
+    file: &GuestFile,
+    storages: &StorageConfig,
+) -> Result<(Guest, Claims), Failure> {
+    let guest = guest::load(root, file, storages)?;
+    let claims =
+        if guest.template { Claims::default() } else { read_claims(root, file, storages)? };
+    Ok((guest, claims))
+}
+
+/// Such a guest keeps its place in the queue until its config can be read.
+fn unread_guest(failure: Failure, has_process: bool) -> GuestFacts {
+    GuestFacts {
+        should_run: true,
+        may_be_deferred: true,
+        lock: Some(ConfigLock::Other),
+        has_process,
+        unread: Some(failure),
+        ..GuestFacts::default()
+    }
+}
+
+/// Names the cluster of each rbd storage without asking Ceph: by its fsid, or else its monitors.
+fn cluster_names(root: &Root, storages: &StorageConfig) -> BTreeMap<String, String> {
+    let fsids = Fsids::read(root, storages, &BTreeMap::new(), &[]);
+    let mut names = BTreeMap::new();
+    for storage in &storages.rbd {
+        let name = fsids.of(&storage.id).or(storage.monhost.as_deref()).unwrap_or("the node's own");
+        names.insert(storage.id.clone(), name.to_owned());
+    }
+    names
+}
+
+pub fn read_activity(root: &Root) -> Activity {
+    Activity {
+        terminals: read_terminals(root).into(),
+        web_tasks: in_etc_pve(root, read_web_tasks),
+        guests: in_etc_pve(root, read_outlines),
+    }
+}
+
+/// A reading that overlaps an outage of /etc/pve proves nothing about what is missing.
+fn in_etc_pve<T>(root: &Root, read: fn(&Root) -> Result<T, Failure>) -> Reading<T> {
+    match read_without_outage(root, Duration::ZERO, || Ok(read(root))) {
+        Ok(answer) => answer.into(),
+        Err(outage) => Reading::Unknown(Failure::new("read /etc/pve", error_text(&outage))),
+    }
 }
 
 /// Returns those of the guests that are VMs, and whose QEMU does not answer `query-status`. It only
@@ -136,24 +179,17 @@ pub fn silent_vms(root: &Root, vmids: &[u32]) -> BTreeSet<u32> {
 }
 
 /// Returns the mounts and swap spaces on each guest's devices. Open files and unused stacked
-/// devices are left out, because multipathd and LVM leave those. A scan that fails finds nothing.
-pub fn read_mounts(
-    root: &Root,
-    devices: &BTreeMap<u32, Vec<&str>>,
-) -> BTreeMap<u32, Vec<DeviceMount>> {
+/// devices are left out, because multipathd and LVM leave those.
+pub fn read_mounts(root: &Root, devices: &BTreeMap<u32, Vec<&str>>) -> MountScan {
     let mut names = Vec::new();
     for (&vmid, paths) in devices {
         names.extend(paths.iter().map(|path| (vmid, path.trim_start_matches("/dev/").to_owned())));
     }
-    let all_users = read_holders(root, &names).unwrap_or_else(|failure| {
-        log::warn!("it is not known whether the guests' devices are mounted: {failure}");
-        BTreeMap::new()
-    });
     let mut mounts = BTreeMap::new();
-    for (vmid, users) in all_users {
+    for (vmid, users) in read_holders(root, &names)? {
         mounts.insert(vmid, users.holders.iter().filter_map(as_mount).collect());
     }
-    mounts
+    Ok(mounts)
 }
 
 fn as_mount(holder: &Holder) -> Option<DeviceMount> {

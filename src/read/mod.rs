@@ -25,5 +25,6 @@ mod qemu_ports;
 mod renamed_images;
 pub mod settings;
 pub mod start_requirements;
+pub mod terminals;
 pub mod unwatched_since;
 mod write_permission;

@@ -26,13 +26,42 @@ pub fn read_process_stat(root: &Root, pid: u32) -> Result<Option<ProcessStat>, F
 /// of `stat` (proc_pid_stat(5)).
 pub fn was_killed(root: &Root, pid: u32) -> Option<bool> {
     let text = read_file(root, pid, "stat").ok()??;
-    let status = text.rsplit_once(')')?.1.split_whitespace().nth(52 - 3)?.parse().ok()?;
-    Some(libc::WIFSIGNALED(status))
+    Some(libc::WIFSIGNALED(stat_field(&text, 52)?))
+}
+
+/// Returns the device number of a process's controlling terminal, if it has one.
+pub fn controlling_terminal(root: &Root, pid: u32) -> Result<Option<u64>, Failure> {
+    let Some(text) = read_file(root, pid, "stat")? else { return Ok(None) };
+    match stat_field(&text, 7) {
+        Some(0) => Ok(None),
+        Some(device) => Ok(Some(device.cast_unsigned().into())),
+        None => Err(Failure::new(format!("read /proc/{pid}/stat"), "it is not understood")),
+    }
+}
+
+/// Returns a field of `stat`, counted from 1. The second one, the program's name, may hold blanks.
+fn stat_field(text: &str, number: usize) -> Option<i32> {
+    text.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
+}
+
+/// Whether a process descends from a login, for which PAM sets this ID (pam_loginuid(8)).
+pub fn has_login_uid(root: &Root, pid: u32) -> Result<bool, Failure> {
+    let text = read_file(root, pid, "loginuid")?.unwrap_or_default();
+    Ok(text.trim().parse().is_ok_and(|uid: u32| uid != u32::MAX))
+}
+
+/// Whether a process is in our PID namespace, and so in no container.
+pub fn is_in_own_pid_namespace(root: &Root, pid: u32) -> bool {
+    namespace_of(root, &pid.to_string()) == pid_namespace(root)
 }
 
 /// The PID namespace of this process. In another one, the same IDs mean other processes.
 pub fn pid_namespace(root: &Root) -> Option<String> {
-    std::fs::read_link(root.path("/proc/self/ns/pid")).ok()?.to_str().map(str::to_owned)
+    namespace_of(root, "self")
+}
+
+fn namespace_of(root: &Root, process: &str) -> Option<String> {
+    std::fs::read_link(root.path(format!("/proc/{process}/ns/pid"))).ok()?.into_string().ok()
 }
 
 /// The IDs of all processes.

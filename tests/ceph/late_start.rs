@@ -3,6 +3,7 @@
 //! show that reading and changing a real node works as `flow` assumes. `tests/sim` covers the
 //! timing.
 
+mod attended;
 mod etc_pve;
 mod last_look;
 mod own_script;
@@ -700,6 +701,8 @@ fn root_is_told_when_guests_wait_and_again_when_they_run() {
     std::thread::sleep(Duration::from_mins(5).saturating_sub(since_boot()));
     boot.defer(&[vmid]);
     boot.wait_for("the first mail", |boot| boot.mails().contains("pve1: 1 guest waits for Ceph"));
+    assert!(boot.mails().contains("That holds only until somebody steps in"), "{}", boot.mails());
+    assert!(boot.log("qmstart").contains("and somebody has stepped in"), "{}", boot.log("qmstart"));
     boot.recover(&[vmid]);
     boot.await_end();
     assert!(boot.mails().contains("Subject: pve1: no guest is waiting for Ceph any more"));

@@ -31,6 +31,44 @@ fn showing_the_settings_takes_linear_work() {
     }
 }
 
+/// Returns the processor time in which `start --all --onboot` finds the guests to start, on a node
+/// with so many guests and tasks. The load of the machine hardly changes that.
+fn seconds_to_list(guests: u32, tasks: u32) -> f64 {
+    let node = Node::new();
+    for vmid in 1000..1000 + guests {
+        let config = format!(
+            "onboot: 1\nhookscript: local:snippets/a.sh\nscsi0: local:{vmid}/vm-{vmid}-disk-0.raw\n"
+        );
+        node.write(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), &config);
+    }
+    let now = rbd_preflight::sys::time::now().as_secs();
+    for task in 0..tasks {
+        let upid = format!("UPID:pve1:{task:08X}:00000001:{now:08X}:vzdump::root@pam:");
+        node.write(&format!("/var/log/pve/tasks/0/{upid}"), "TASK OK\n");
+    }
+    let output = Command::new("bash")
+        .args(["-c", r#"TIMEFORMAT=%U; time "$0" start --all --onboot"#])
+        .arg(env!("CARGO_BIN_EXE_rbd-preflight"))
+        .env("RBD_PREFLIGHT_ROOT", node.0.path())
+        .env("LC_ALL", "C")
+        .output()
+        .unwrap();
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert!(said.contains("there is no terminal to ask on"), "{said}");
+    said.lines().last().unwrap().parse().unwrap()
+}
+
+#[test]
+fn finding_the_guests_to_start_takes_linear_work() {
+    let (few, many) = (seconds_to_list(250, 0), seconds_to_list(2000, 0));
+    assert!(many < 20.0 * few, "{few} s for 250 guests, {many} s for 2,000");
+    let (tasks, both) = (seconds_to_list(1, 5000), seconds_to_list(250, 5000));
+    assert!(
+        both < 5.0 * (few + tasks),
+        "{few} s for guests, {tasks} s for tasks, {both} s for both"
+    );
+}
+
 /// Makes a sparse file of 8 GiB, and runs a command line with 2 GiB of memory. Returns its exit
 /// code and all its output.
 fn run_with_huge(node: &Node, file: &str, line: &str) -> (Option<i32>, String) {

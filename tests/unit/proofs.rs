@@ -707,6 +707,28 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("AttachAfterTask", Nowhere(ONLY_SHOWS)),
     ("StartGuestsThatAreDown", Test("ceph/late_start", "a_stopped_bulk_start_stays_stopped")),
     (
+        "StartGuestsLeftToYou",
+        Test("ceph/late_start/attended", "a_terminal_leaves_a_late_guest_to_its_user"),
+    ),
+    (
+        "StartRefusedGuest",
+        Test("ceph/late_start/taken_place", "a_guest_stays_down_whose_disk_is_mounted_on_the_host"),
+    ),
+    (
+        "ShareDiskOnPurpose",
+        Test(
+            "ceph/late_start/last_look",
+            "a_start_goes_on_beside_a_guest_that_shares_its_disk_on_purpose",
+        ),
+    ),
+    (
+        "ScriptHasNotRun",
+        Test(
+            "ceph/late_start/own_script",
+            "a_script_is_not_run_while_earlier_guests_wait_for_its_cluster",
+        ),
+    ),
+    (
         "UndoFirstPreStart",
         Test(
             "ceph/late_start/own_script",

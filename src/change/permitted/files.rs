@@ -1,5 +1,5 @@
-//! All writes to files outside this tool's own directories. Each write is atomic and does not
-//! follow symlinks.
+//! All writes to files outside this tool's own directories. Each write to a regular file is atomic
+//! and does not follow symlinks.
 
 use crate::change::steps::key_step::KeyStep;
 use crate::change::steps::new_default::NewDefault;
@@ -26,6 +26,11 @@ pub fn write_own_file(root: &Root, permit: &Permit<OwnFile>, text: &[u8]) -> Res
     match permit.change() {
         // It is written again and again, and may be empty after a power cut.
         OwnFile::Metrics { .. } => unsynced(&file, UNFINISHED, text, mode(0o644)),
+        // A terminal that somebody has paused must not hold the writer up.
+        OwnFile::Terminal { .. } => {
+            let flags = libc::O_NOCTTY | libc::O_NONBLOCK;
+            OpenOptions::new().append(true).custom_flags(flags).open(&file)?.write_all(text)
+        }
         OwnFile::Snippet { .. } => {
             match std::fs::create_dir(directory) {
                 Ok(()) => std::fs::set_permissions(directory, Permissions::from_mode(0o755))?,
@@ -68,6 +73,7 @@ fn own_path(root: &Root, file: &OwnFile) -> Result<PathBuf> {
         }
         OwnFile::Snippet { file } => root.path(file),
         OwnFile::Metrics { file } => file.clone(),
+        OwnFile::Terminal { name } => root.path(format!("/dev/{name}")),
     })
 }
 

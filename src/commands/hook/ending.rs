@@ -3,6 +3,7 @@
 //!
 //! The guest's own script runs first in pre-start, pre-stop and post-stop, and last otherwise. It
 //! has no time limit. If it fails in pre-start, the hook ends the same way and checks nothing.
+//! Only a start that is deferred behind an earlier guest on the same Ceph ends before it.
 //! If it has succeeded there, the later tries of one `start` command skip it
 //! ([`script_decisions`]). Its yes does not outlast the start of another guest with the same disk,
 //! which is then a reason to refuse ([`Ending::refusal_for_other_guest`]).
@@ -55,9 +56,10 @@ use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::flow::deadlines::UNTIL_SETTINGS;
+use crate::journal::deferred_starts::UNIT;
 use crate::plan::start_output::SCRIPT_SKIPPED;
 use crate::plan::tries::ScriptSuccess;
-use crate::rbd::findings::Code;
+use crate::rbd::findings::{Advice, Code};
 use crate::report::layout::listed;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
@@ -70,6 +72,7 @@ use crate::sys::time::since_boot;
 use crate::sys::watchdog::Watchdog;
 use anyhow::{Error, Result, anyhow};
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -161,15 +164,16 @@ impl Ending {
     }
 
     /// Runs the pre-start phase, and returns the exit code. If the guest has its own script,
-    /// `own_work` gets what `read_first` has read before it.
+    /// `before_script` either ends the phase, or returns something for `own_work`.
     pub fn run_pre_start<T>(
         &self,
         wait: &PmxcfsWait<'_>,
-        read_first: impl FnOnce() -> Option<T>,
+        before_script: impl FnOnce() -> ControlFlow<Exit, Option<T>>,
         own_work: impl FnOnce(Option<T>) -> Result<Exit>,
     ) -> Exit {
-        match self.run_own_script_first(wait, read_first) {
-            Ok(read) => {
+        match self.run_own_script_first(wait, before_script) {
+            Ok(ControlFlow::Break(exit)) => exit,
+            Ok(ControlFlow::Continue(read)) => {
                 let exit = self.supervise(|| own_work(read));
                 self.finish(exit)
             }
@@ -183,19 +187,21 @@ impl Ending {
         }
     }
 
-    /// Runs the guest's own script, if it has one, and returns what `read_first` has read before.
+    /// Runs the guest's own script, if it has one and `before_script` does not end the phase.
     fn run_own_script_first<T>(
         &self,
         wait: &PmxcfsWait<'_>,
-        read_first: impl FnOnce() -> Option<T>,
-    ) -> Result<Option<T>> {
+        before_script: impl FnOnce() -> ControlFlow<Exit, Option<T>>,
+    ) -> Result<ControlFlow<Exit, Option<T>>> {
         let Some(script) = script_decisions::find_script(&self.own_script, wait)? else {
-            return Ok(None);
+            return Ok(ControlFlow::Continue(None));
         };
-        let read = read_first();
-        let success = self.run_before_start(&script)?;
-        self.state().script_success = Some(success);
-        Ok(read)
+        let next = before_script();
+        if next.is_continue() {
+            let success = self.run_before_start(&script)?;
+            self.state().script_success = Some(success);
+        }
+        Ok(next)
     }
 
     /// Runs the hook's own work and the guest's own script in any other phase.
@@ -221,7 +227,17 @@ impl Ending {
             return None;
         }
         let vmid = self.vmid;
-        let other = script_decisions::started_meanwhile(&self.root, vmid, &success)?;
+        let other = match script_decisions::started_meanwhile(&self.root, vmid, &success) {
+            Ok(other) => other?,
+            Err(failure) => {
+                say(&format!(
+                    "it is not known whether a guest with one of these disks was started after {} \
+                        had been asked: {failure}",
+                    success.script
+                ));
+                return None;
+            }
+        };
         let exit = self.refuse(Exit::Refused);
         log::info!("guest {vmid}: start refused, because guest {other} has been started");
         say(&format!(
@@ -229,6 +245,10 @@ impl Ending {
                 started after {} had been asked; a new start asks that script again",
             success.script
         ));
+        say(&Advice::ShareDiskOnPurpose { vmid: vmid.to_string() }.text());
+        if script_decisions::repeat_start_at_boot(&self.root, vmid, other) {
+            say(&format!("{UNIT} repeats this start"));
+        }
         Some(exit)
     }
 

@@ -35,6 +35,7 @@ use crate::settings::{Mode, Settings};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use anyhow::{Error, Result};
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 pub fn run_hook(root: &Root, options: &Hook) -> Exit {
@@ -48,10 +49,9 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
         HookPhase::PreStart => {
             let is_ordinary_start = call.trigger(None) == Some(Trigger::BeforeStart);
             let wait = PmxcfsWait::before_start(root, options.vmid, is_ordinary_start);
-            let pin = || PinnedConfig::of_vm(root, options.vmid, call.start());
             ending.run_pre_start(
                 &wait,
-                || wait.for_check(pin).unwrap_or_default(),
+                || before_own_script(root, &call, &wait, &ending),
                 |pinned| check_guest(root, &HookCall { pinned, ..call.clone() }, &wait, &ending),
             )
         }
@@ -95,6 +95,24 @@ impl<'a> HookCall<'a> {
             _ => WhichStart::Next,
         }
     }
+}
+
+/// Defers a start for which the guest's own script would run in vain. Otherwise, returns a VM's
+/// config as it is before that script.
+fn before_own_script(
+    root: &Root,
+    call: &HookCall<'_>,
+    wait: &PmxcfsWait<'_>,
+    ending: &Ending,
+) -> ControlFlow<Exit, Option<PinnedConfig>> {
+    let vmid = call.options.vmid;
+    if call.trigger(None) == Some(Trigger::BeforeStart)
+        && let Some(exit) = pre_start::defer_unrun_script(root, vmid, ending)
+    {
+        return ControlFlow::Break(exit);
+    }
+    let pinned = wait.for_check(|| PinnedConfig::of_vm(root, vmid, call.start()));
+    ControlFlow::Continue(pinned.unwrap_or_default())
 }
 
 /// Handles the pre-start or post-stop phase.

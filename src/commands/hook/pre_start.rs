@@ -12,18 +12,25 @@ use crate::commands::hook::messages::{
 };
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::Deadlines;
-use crate::flow::deferred_starts::hook::{DiskCheck, HookAnswer, StartAttempt, decide_start};
+use crate::flow::deferred_starts::hook::{
+    DiskCheck, HookAnswer, StartAttempt, decide_start, defer_before_script,
+};
 use crate::flow::deferred_starts::ledger::DiskState;
 use crate::flow::repair::RepairRun;
 use crate::flow::world::{Clock, RunEvent};
 use crate::journal::deferred_starts::UNIT;
 use crate::node::guest::RealGuest;
-use crate::node::world::{RealWorld, disk_state};
+use crate::node::world::{RealWorld, disk_state, late_storages};
 use crate::plan::assessment::GuestReport;
 use crate::read::krbd::dead_client;
-use crate::report::deferred_starts::{starts_later, why_not_started};
+use crate::read::pve::load::load;
+use crate::read::pve::start_trigger::starter;
+use crate::report::deferred_starts::{
+    UNLESS_ATTENDED, script_has_not_run, starts_later, why_not_started,
+};
 use crate::report::text;
 use crate::settings::Mode;
+use crate::sys::root::Root;
 use anyhow::Result;
 use std::cell::RefCell;
 use std::time::Duration;
@@ -62,20 +69,19 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
             // A check that has failed is no reason to defer the start.
             Err(_) => (DiskState::Ready, false),
         };
-        DiskCheck { disks, may_leave_wait_to_pve, report }
+        let late_storages = report.as_ref().map_or_default(late_storages);
+        DiskCheck { disks, late_storages, may_leave_wait_to_pve, report }
     });
     let refusal = match answer {
         HookAnswer::ByDisks(report) => {
             let elapsed = world.now() - begun;
             let exit = allow_or_refuse(session, &report?, &printed.borrow(), elapsed, ending);
             if exit != Exit::Ready && starter == Starter::Person && world.files.starts_later(vmid) {
-                say(starts_later());
+                say(&starts_later());
             }
             return Ok(exit);
         }
-        HookAnswer::Deferred(why) => {
-            format!("start deferred: {why}; {UNIT} starts the guest as soon as its disks are ready")
-        }
+        HookAnswer::Deferred(why) => deferral(&why),
         HookAnswer::CalledOff(close_reason) => {
             format!("not started: {}", why_not_started(&close_reason))
         }
@@ -85,6 +91,28 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     let exit = ending.refuse(Exit::Stopped);
     say(&format!("{}: {refusal}", text::title(&session.guest)));
     Ok(exit)
+}
+
+/// Defers a start at boot before the guest's own script has run, if earlier guests wait for its
+/// Ceph. Returns the exit code if it has.
+pub fn defer_unrun_script(root: &Root, vmid: u32, ending: &Ending) -> Option<Exit> {
+    if starter(root, vmid, std::os::unix::process::parent_id()) != Starter::Boot {
+        return None;
+    }
+    let (guest, _) = load(root, vmid).ok()?;
+    let refusal = deferral(&defer_before_script(&RealWorld::new(root, say), vmid)?);
+    log::info!("guest {vmid}: {refusal}");
+    let exit = ending.refuse(Exit::Stopped);
+    say(&script_has_not_run(vmid, guest.kind));
+    say(&format!("{}: {refusal}", text::title(&guest)));
+    Some(exit)
+}
+
+fn deferral(why: &str) -> String {
+    format!(
+        "start deferred: {why}; {UNIT} starts the guest as soon as its disks are ready, \
+            {UNLESS_ATTENDED}"
+    )
 }
 
 /// While the monitors are away, only the kernel's log can show that a kernel client is dead.

@@ -4,20 +4,23 @@
 use crate::base::quote::quoted;
 use crate::base::reading::{Failure, error_text};
 use crate::change::hook::script_runner::{OwnScript, Script};
+use crate::commands::hook::messages::say;
 use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
+use crate::facts::boot::Starter;
 use crate::facts::pve::our_snippet::ours;
 use crate::flow::deadlines::{LAST_LOOK, SCRIPT_ANSWER_HOLDS};
-use crate::flow::deferred_starts::rivals::started_since_script;
-use crate::flow::world::NodeReader;
+use crate::flow::deferred_starts::hook::repeat_later;
+use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::journal::script_success::{read_success, remove_success, write_success};
 use crate::node::files::NodeFiles;
+use crate::node::world::RealWorld;
 use crate::plan::tries::{RUN_SCRIPT_AGAIN, ScriptSuccess};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
 use crate::read::ceph::deadline;
 use crate::read::pve::load::load;
 use crate::read::pve::node::node_name;
-use crate::read::pve::start_trigger::start_command_began;
+use crate::read::pve::start_trigger::{start_command_began, starter};
 use crate::read::pve::{snippet, storage};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -55,20 +58,30 @@ pub fn note_success(root: &Root, vmid: u32, success: &ScriptSuccess) {
 }
 
 /// Takes the last look before a start goes on, unless the script has only just ended. Returns a
-/// guest that has been started since it began, and writes to the same disk. A look that fails finds
-/// none.
-pub fn started_meanwhile(root: &Root, vmid: u32, success: &ScriptSuccess) -> Option<u32> {
+/// guest that has been started since it began, and still has the same disk.
+pub fn started_meanwhile(
+    root: &Root,
+    vmid: u32,
+    success: &ScriptSuccess,
+) -> Result<Option<u32>, Failure> {
+    const WHAT: &str = "look at the other guests";
     if since_boot() <= success.at + SCRIPT_ANSWER_HOLDS {
-        return None;
+        return Ok(None);
     }
     let (root, began) = (root.clone(), success.began);
-    let late = Failure::new("look at the other guests", "no answer in time");
-    let look = deadline::answer(LAST_LOOK, late, move |_| {
-        let files = NodeFiles::new(&root);
-        let guests = files.guests().unwrap_or_default();
-        Ok(started_since_script(&guests, &files.tasks(), vmid, began))
-    });
-    look.ok()?
+    deadline::answer(LAST_LOOK, Failure::new(WHAT, "no answer in time"), move |_| {
+        let node = NodeReading::read(&NodeFiles::new(&root));
+        node.map_err(|error| Failure::new(WHAT, error_text(&error)))?
+            .started_since_script(vmid, began)
+    })
+}
+
+/// Has the service repeat a start that the last look has refused because of the guest `other`, if
+/// it was the boot's. Returns whether it will.
+pub fn repeat_start_at_boot(root: &Root, vmid: u32, other: u32) -> bool {
+    let reason = format!("guest {other} was started with one of its disks");
+    starter(root, vmid, std::os::unix::process::parent_id()) == Starter::Boot
+        && repeat_later(&RealWorld::new(root, say), vmid, &reason)
 }
 
 /// Ends the start that the script's success belongs to.

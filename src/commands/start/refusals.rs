@@ -148,7 +148,7 @@ pub fn refuse_with_findings(
         errln!("\n{}", hanging("", &hint, width));
     }
     if NodeFiles::new(&session.root).starts_later(session.guest.vmid) {
-        errln!("\n{}", hanging("", starts_later(), width));
+        errln!("\n{}", hanging("", &starts_later(), width));
     }
     Ok(exit)
 }

@@ -1,9 +1,11 @@
 //! The inputs for deciding deferred starts: systemd units, tasks and guests. All times are measured
 //! from boot.
 
+use crate::base::reading::Failure;
 use crate::facts::claims::Claims;
 use crate::facts::pve::task::is_turned_away;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The state of systemd's units and of the cluster's quorum.
@@ -75,6 +77,9 @@ pub struct GuestFacts {
     /// `startup: order`; `u32::MAX` without one.
     pub order: u32,
     pub is_on_ceph: bool,
+    /// The Ceph cluster of each storage that it has a disk on. The same text means the same
+    /// cluster.
+    pub clusters: BTreeMap<String, String>,
     /// Whether it starts at boot, or HA is asked to run it.
     pub starts_unattended: bool,
     /// Whether it starts unattended, and the settings do not say `mode: off`.
@@ -91,12 +96,8 @@ pub struct GuestFacts {
     /// The other guests of the cluster that reference one of its disks on Ceph.
     pub sharers: Vec<DiskSharer>,
     pub claims: Claims,
-    /// When its config was last written, if that was since the boot. The lock that a backup sets in
-    /// the config of a stopped guest does not count.
-    pub edited: Option<Duration>,
-    /// When its own hookscript last agreed to a start that has not succeeded. That is only known if
-    /// our hook has called the script.
-    pub script_ended: Option<Duration>,
+    /// Why its config could not be read. It then counts as locked, and has no claims.
+    pub unread: Option<Failure>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

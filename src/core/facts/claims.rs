@@ -8,17 +8,11 @@ pub struct Claims {
     pub disks: Vec<WrittenDisk>,
     /// The volume ID of its own hookscript, whether or not our hook calls it.
     pub script: Option<String>,
+    /// Only those that no two VMs can have at once.
     pub pci_devices: Vec<PciDevice>,
 }
 
 impl Claims {
-    /// Whether this guest's own hookscript may be there to take turns with the other guest.
-    pub fn may_take_turns_with(&self, other: &Self) -> bool {
-        let is_contested = |own: &PciDevice| other.pci_devices.iter().any(|it| own.overlaps(it));
-        self.script.is_some()
-            && (self.script == other.script || self.pci_devices.iter().any(is_contested))
-    }
-
     /// Returns the paths of the disks that are devices of this node.
     pub fn devices(&self) -> Vec<&str> {
         let names = self.disks.iter().map(|disk| disk.name.as_str());
@@ -31,28 +25,22 @@ impl Claims {
 pub struct WrittenDisk {
     /// The config key: `scsi1`, `mp0`.
     pub key: String,
-    /// Its volume ID without a linked clone's base, or its path. Links under /dev are resolved.
+    /// Its volume ID without a linked clone's base, or its path.
+    pub volume: String,
+    /// The same with the links under /dev resolved.
     pub name: String,
     pub is_on_ceph: bool,
-    /// Whether its line has `shared=1`.
-    pub is_marked_shared: bool,
     /// Whether the setting `shared_disks` lists it.
     pub is_listed_as_shared: bool,
 }
 
-impl WrittenDisk {
-    pub fn is_meant_to_be_shared(&self) -> bool {
-        self.is_marked_shared || self.is_listed_as_shared
-    }
-}
-
-/// A device in a `hostpci` line.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PciDevice {
-    /// The name of a resource mapping.
-    Mapped(String),
-    /// `0000:01:00`, and one of its functions or else all of them.
-    Slot { slot: String, function: Option<String> },
+/// A device of this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PciDevice {
+    /// Such as `0000:01:00`.
+    slot: String,
+    /// `None` stands for all functions.
+    function: Option<String>,
 }
 
 impl PciDevice {
@@ -64,17 +52,12 @@ impl PciDevice {
         };
         let has_domain = slot.matches(':').count() > 1;
         let slot = if has_domain { slot.to_owned() } else { format!("0000:{slot}") };
-        Self::Slot { slot, function }
+        Self { slot, function }
     }
 
-    fn overlaps(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Slot { slot: whole, function: None }, Self::Slot { slot, .. })
-            | (Self::Slot { slot, .. }, Self::Slot { slot: whole, function: None }) => {
-                slot == whole
-            }
-            _ => self == other,
-        }
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let is_whole = self.function.is_none() || other.function.is_none();
+        self.slot == other.slot && (is_whole || self.function == other.function)
     }
 }
 

@@ -1,6 +1,7 @@
 //! What is known about a guest, its node and its clusters, as plain values.
 //! [`survey::Survey`] holds all of it. `read` in the program's crate fills it.
 
+pub mod activity;
 pub mod boot;
 pub mod ceph;
 pub mod claims;

@@ -2,13 +2,17 @@
 //! and to its start ([`StartWorld`]). Every call blocks, and other processes may run between any
 //! two calls.
 
+use crate::base::reading::Failure;
 use crate::diagnose::finding::Finding;
+use crate::facts::activity::Activity;
 use crate::facts::boot::{GuestFacts, TaskFacts, Units};
 use crate::facts::claims::DeviceMount;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::TimeLimit;
-use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, HookNote, Ledger};
+use crate::flow::deferred_starts::ledger::{
+    CloseReason, DiskState, HookNote, Ledger, PersonRequest,
+};
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::skipped_resets::SkippedReset;
@@ -27,17 +31,21 @@ pub trait Clock {
     fn sleep(&self, time: Duration);
 }
 
+/// The mounts of each guest's devices.
+pub type MountScan = Result<BTreeMap<u32, Vec<DeviceMount>>, Failure>;
+
 /// The node's files. Reading them changes nothing.
 pub trait NodeReader {
     /// The tasks of this boot that start, stop or back up guests, the oldest first.
     fn tasks(&self) -> Vec<TaskFacts>;
     fn notes(&self) -> Result<BTreeMap<u32, HookNote>>;
+    fn request(&self) -> Result<Option<PersonRequest>>;
     /// All guests of this node. An empty /etc/pve is an error.
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>>;
     /// Those of the guests that are VMs, and whose QEMU does not answer `query-status`.
     fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32>;
-    /// The mounts of each guest's devices, which are given by path. Empty if that cannot be read.
-    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>>;
+    /// The mounts of each guest's devices, which are given by path.
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> MountScan;
     fn ledger(&self) -> Result<Ledger>;
     fn service_runs(&self) -> bool;
 }
@@ -46,6 +54,7 @@ pub trait NodeReader {
 pub trait World: Clock {
     fn node(&self) -> &impl NodeReader;
     fn units(&self) -> Result<Units>;
+    fn activity(&self) -> Activity;
     /// Asks Ceph, and gives it `check_deadline` to answer. This is the slow call. It fails only if
     /// /etc/pve is away, and does not wait for its return: a slow call means a slow Ceph.
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>>;
@@ -231,6 +240,10 @@ pub struct BootStatus {
     /// Those of the waiting and the down guests whose failed start has left a QEMU that does not
     /// answer.
     pub silent: BTreeSet<u32>,
+    /// Those of them whose own hookscript has not run yet.
+    pub unrun_scripts: BTreeSet<u32>,
+    /// Whether any guest waits that no person has asked for.
+    pub is_any_unattended: bool,
 }
 
 /// Events of deferred starts that are reported to the administrator.
@@ -247,7 +260,11 @@ pub enum FlowEvent<'a> {
     /// A try has failed, and there will be another.
     TryFailed(u32, Option<&'a str>),
     /// Root gets a mail about those that need attention.
-    Closed(&'a [(u32, CloseReason)]),
+    Closed(&'a [(u32, CloseReason)], &'a BootStatus),
+    /// These guests are ready, but something that could forbid their start cannot be read.
+    InDoubt(&'a BTreeMap<u32, Failure>),
+    /// That has lasted for so long that root gets a mail.
+    InDoubtForLong(&'a BTreeMap<u32, Failure>),
     /// No guest waits any more. The flag says whether root was told that they did.
     Finished(&'a BootStatus, bool),
     Error(&'a anyhow::Error),

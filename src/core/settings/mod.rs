@@ -789,10 +789,10 @@ mod tests {
     #[test]
     fn readers_are_addresses_and_shared_disks_belong_to_one_guest() {
         let text = "readers: [10.0.0.9, 'fd00::9', '::ffff:10.0.0.8']\n\
-            guests: {7: {shared_disks: [scsi1, virtio12], readers: []}}";
+            guests: {7: {shared_disks: [scsi1, virtio12, mp0], readers: []}}";
         assert_eq!(complaint(text), "");
         let [own, other] = [7, 8].map(|vmid| node(text).for_guest(vmid, NO_STORAGE));
-        assert_eq!(own.shared_disks, ["scsi1", "virtio12"]);
+        assert_eq!(own.shared_disks, ["scsi1", "virtio12", "mp0"]);
         assert_eq!(format!("{:?}", other.readers), "[10.0.0.9, fd00::9, 10.0.0.8]");
         assert!(own.readers.is_empty() && other.shared_disks.is_empty());
         for (wrong, forbids) in [

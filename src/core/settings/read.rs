@@ -492,9 +492,10 @@ impl DiskKeys {
     }
 }
 
-/// Whether a word is the key of a VM's disk on which a cluster file system can be.
+/// Whether a word is the key of a VM's disk or a container's mount point that guests can share.
 fn is_data_disk(word: &str) -> bool {
-    let mut slots = ["ide", "sata", "scsi", "virtio"].iter().filter_map(|it| word.strip_prefix(it));
+    let buses = ["ide", "sata", "scsi", "virtio", "mp"];
+    let mut slots = buses.iter().filter_map(|it| word.strip_prefix(it));
     slots.any(|slot| slot.parse::<u8>().is_ok())
 }
 

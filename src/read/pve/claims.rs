@@ -1,18 +1,24 @@
 //! Reads what a guest's config claims on its node: disks, PCI devices and its own hookscript.
 
-use crate::base::reading::Failure;
+use crate::base::reading::{Failure, Reading};
+use crate::facts::activity::{GuestOutline, NamedDrive};
 use crate::facts::claims::{Claims, PciDevice, WrittenDisk};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::our_snippet::innermost;
 use crate::facts::pve::perl::lossy;
 use crate::facts::pve::volume::{own_file, split_volid};
-use crate::read::pve::config::GuestSection;
+use crate::read::pve::config::{
+    GuestSection, KeyValue, SectionKind, is_yet_to_be_created, parse_config,
+};
+use crate::read::pve::drive::{Bus, DriveOption, container_key, read_drive, vm_key};
 use crate::read::pve::guest::{config_for, written_drives};
-use crate::read::pve::local_resources::{LocalResource, device};
-use crate::read::pve::node::GuestFile;
+use crate::read::pve::ha::{self, Resource};
+use crate::read::pve::local_resources::{container_device, exclusive_pci_addresses};
+use crate::read::pve::node::{GuestFile, all_guests};
 use crate::read::pve::storage::StorageConfig;
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// Reads the claims of a running guest, or those of a stopped guest's next start.
@@ -24,31 +30,80 @@ pub fn read_claims(
     let main = config_for(root, file, &file.read(root)?, WhichStart::Next).main;
     let mut disks = Vec::new();
     for (key, drive) in written_drives(file.kind, &main) {
-        let Some(name) = disk_name(root, file.kind, drive.file) else { continue };
+        let volume = volume_name(drive.file);
+        let Some(name) = disk_name(root, file.kind, &volume) else { continue };
         let storage = split_volid(drive.file).and_then(|(storage, _)| storages.rbd(storage));
-        disks.push(WrittenDisk {
-            key,
-            name,
-            is_on_ceph: storage.is_some(),
-            is_marked_shared: drive.shared,
-            is_listed_as_shared: false,
-        });
+        let is_on_ceph = storage.is_some();
+        disks.push(WrittenDisk { key, volume, name, is_on_ceph, is_listed_as_shared: false });
     }
     let script = main.setting(file.kind, "hookscript").and_then(|volid| innermost(&lossy(volid)));
-    Ok(Claims { disks, script, pci_devices: pci_devices(file.kind, &main) })
+    Ok(Claims { disks, script, pci_devices: pci_devices(root, file, &main)? })
+}
+
+/// Reads what each guest of the cluster has.
+pub fn read_outlines(root: &Root) -> Result<BTreeMap<u32, Reading<GuestOutline>>, Failure> {
+    let managed = ha::managed(root)?;
+    let mut outlines = BTreeMap::new();
+    for file in all_guests(root)? {
+        outlines.insert(file.vmid, read_outline(root, &file, managed.get(&file.vmid)).into());
+    }
+    Ok(outlines)
+}
+
+fn read_outline(
+    root: &Root,
+    file: &GuestFile,
+    resource: Option<&Resource>,
+) -> Result<GuestOutline, Failure> {
+    let kind = file.kind;
+    let config = parse_config(kind, &file.file, &file.read(root)?);
+    let starts_unattended = !config.main.is_on(kind, "template")
+        && ha::starts_unattended(config.main.is_on(kind, "onboot"), resource);
+    let node = file.node.clone();
+    let mut outline = GuestOutline { node, starts_unattended, ..GuestOutline::default() };
+    let pending = config.others.iter().filter(|section| section.kind == SectionKind::Pending);
+    for section in pending.chain([&config.main]) {
+        outline.drives.extend(section.entries.iter().filter_map(|line| named_drive(kind, line)));
+        outline.pci_devices.extend(pci_devices(root, file, section)?);
+    }
+    Ok(outline)
+}
+
+/// Returns the drive in a line of a config. Neither an unused disk nor saved memory is one.
+fn named_drive(kind: Kind, line: &KeyValue) -> Option<NamedDrive> {
+    let option = match kind {
+        Kind::Qemu => vm_key(&line.key),
+        Kind::Lxc => container_key(&line.key),
+    };
+    let volume = match option {
+        DriveOption::Volume(Bus::Vmstate, _) => return None,
+        DriveOption::Volume(..) if is_yet_to_be_created(kind, line) => None,
+        DriveOption::Volume(bus, _) | DriveOption::NoSlot { bus, .. } => {
+            let drive = read_drive(bus, &line.value);
+            Some(if drive.cdrom { "cdrom".to_owned() } else { volume_name(drive.file) })
+        }
+        DriveOption::Other => Some(container_device(kind, &line.key, &lossy(&line.value))?),
+    };
+    Some(NamedDrive { key: line.key.clone(), volume })
+}
+
+/// Returns a volume ID without a linked clone's base, or a path as it is.
+fn volume_name(file: &[u8]) -> String {
+    match split_volid(file) {
+        Some((storage, name)) => format!("{storage}:{}", without_base(&lossy(name))),
+        None => lossy(file),
+    }
 }
 
 /// Returns the name by which two guests' disks are compared, or `None` for a bind mount.
-fn disk_name(root: &Root, kind: Kind, file: &[u8]) -> Option<String> {
-    if let Some((storage, name)) = split_volid(file) {
-        return Some(format!("{storage}:{}", without_base(&lossy(name))));
+fn disk_name(root: &Root, kind: Kind, volume: &str) -> Option<String> {
+    if volume.starts_with("/dev/") {
+        return resolve_device(root, volume.to_owned());
     }
-    let path = lossy(file);
-    if path.starts_with("/dev/") {
-        return resolve_device(root, path);
-    }
-    // Such a path is not resolved, because it may be on a file server that hangs.
-    (kind == Kind::Qemu && path.starts_with('/')).then_some(path)
+    // Any other path is not resolved, because it may be on a file server that hangs.
+    let is_file = kind == Kind::Qemu && volume.starts_with('/');
+    let is_disk = is_file || split_volid(volume.as_bytes()).is_some();
+    is_disk.then(|| volume.to_owned())
 }
 
 /// Strips a linked clone's base, which is not part of the volume's identity.
@@ -70,18 +125,17 @@ fn resolve_device(root: &Root, path: String) -> Option<String> {
     Some(Path::new("/").join(below_root).display().to_string())
 }
 
-fn pci_devices(kind: Kind, main: &GuestSection) -> Vec<PciDevice> {
+fn pci_devices(
+    root: &Root,
+    file: &GuestFile,
+    section: &GuestSection,
+) -> Result<Vec<PciDevice>, Failure> {
     let mut devices = Vec::new();
-    for entry in main.entries.iter().filter(|entry| entry.key.starts_with("hostpci")) {
-        match device(kind, &entry.key, &lossy(&entry.value)) {
-            Some(LocalResource::Mapped(_, name)) => devices.push(PciDevice::Mapped(name)),
-            Some(LocalResource::Pci(addresses)) => {
-                devices.extend(addresses.iter().map(|address| PciDevice::at(address)));
-            }
-            _ => {}
-        }
+    for line in section.entries.iter().filter(|line| line.key.starts_with("hostpci")) {
+        let addresses = exclusive_pci_addresses(root, &file.node, &line.key, &lossy(&line.value))?;
+        devices.extend(addresses.iter().map(|address| PciDevice::at(address)));
     }
-    devices
+    Ok(devices)
 }
 
 #[cfg(test)]
@@ -91,8 +145,14 @@ mod tests {
     use crate::testing::tree;
 
     fn claims(kind: Kind, config: &str) -> Claims {
-        let files = [("/dev/sdb", ""), ("/dev/disk/by-id/x", ""), ("/100.conf", config)];
-        let (_directory, root) = tree(&files);
+        let mappings = "gpu\n\tmap node=n1,path=0000:0B:00\n\tmap node=n2,path=0000:0c:00\n\n\
+            ports\n\tmap node=n1,path=0000:0d:00.1\n\tmap node=n1,path=0000:0d:00.2\n";
+        let (_directory, root) = tree(&[
+            ("/dev/sdb", ""),
+            ("/dev/disk/by-id/x", ""),
+            ("/etc/pve/mapping/pci.cfg", mappings),
+            ("/100.conf", config),
+        ]);
         std::os::unix::fs::symlink("../../sdb", root.path("/dev/disk/by-id/ata-1")).unwrap();
         let (node, file) = ("n1".to_owned(), "/100.conf".to_owned());
         let storages = storage::parse("storage.cfg", b"rbd: ceph\n");
@@ -137,10 +197,47 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_known_to_be_on_ceph_or_marked_as_shared() {
-        let disks = claims(Kind::Qemu, "scsi0: ceph:vm-100-a\nscsi1: /dev/sdb,shared=on\n").disks;
-        let flags = disks.iter().map(|disk| (&*disk.key, disk.is_on_ceph, disk.is_marked_shared));
-        assert_eq!(Vec::from_iter(flags), [("scsi0", true, false), ("scsi1", false, true)]);
+    fn a_disk_is_known_to_be_on_ceph_and_shared_means_nothing() {
+        let config = "scsi0: ceph:vm-100-a\nscsi1: /dev/sdb";
+        let disks = claims(Kind::Qemu, &format!("{config},shared=1\n")).disks;
+        assert_eq!(Vec::from_iter(disks.iter().map(|disk| disk.is_on_ceph)), [true, false]);
+        assert_eq!(disks, claims(Kind::Qemu, config).disks);
+    }
+
+    fn outline(kind: Kind, node: &str, config: &str) -> GuestOutline {
+        let (_directory, root) = tree(&[("/100.conf", config)]);
+        let (node, file) = (node.to_owned(), "/100.conf".to_owned());
+        read_outline(&root, &GuestFile { vmid: 100, kind, node, file }, None).unwrap()
+    }
+
+    #[test]
+    fn only_a_drive_that_somebody_has_added_is_new() {
+        const VM: &str = "ide2: none,media=cdrom\nscsi0: a:vm-100-disk-0,size=1G\n";
+        const CT: &str = "rootfs: a:vm-100-disk-0\n";
+        let new_key = |kind, before: &str, node, after: &str| {
+            let now = outline(kind, node, after);
+            now.new_drive(&outline(kind, "n1", before)).map(|drive| drive.key.clone())
+        };
+        for (node, after, expected) in [
+            ("n1", format!("{VM}scsi1: /dev/sdb1\n"), Some("scsi1")),
+            ("n1", format!("{VM}[PENDING]\nscsi1: /dev/sdb1\n"), Some("scsi1")),
+            ("n1", VM.replace("disk-0", "disk-1"), Some("scsi0")),
+            ("n2", format!("{VM}scsi1: /dev/sdb1\n"), Some("scsi1")),
+            ("n2", VM.replace("a:vm-100-disk-0", "b:vm-100-disk-1"), None),
+            ("n1", VM.replace("size=1G", "size=2G"), None),
+            ("n1", VM.replace("none", "local:iso/a.iso"), None),
+            ("n1", format!("{VM}tags: a\nlock: backup\nunused0: a:vm-100-disk-1\n"), None),
+            ("n1", format!("{VM}vmstate: a:vm-100-state-suspend\n"), None),
+            ("n1", format!("{VM}[monday]\nscsi1: a:vm-100-disk-1\n"), None),
+            ("n1", format!("{VM}[special:fleecing]\nfleecing-images: a:vm-100-fleece-0\n"), None),
+        ] {
+            assert_eq!(new_key(Kind::Qemu, VM, node, &after).as_deref(), expected, "{after}");
+        }
+        let with_device = format!("{CT}dev0: /dev/sdb,mode=0660\n");
+        assert_eq!(new_key(Kind::Lxc, CT, "n1", &with_device).as_deref(), Some("dev0"));
+        let pending = format!("{CT}[pve:pending]\nmp0: a:8,mp=/data\n");
+        let applied = format!("{CT}mp0: a:vm-100-disk-1,mp=/data\n");
+        assert_eq!(new_key(Kind::Lxc, &pending, "n1", &applied), None);
     }
 
     #[test]
@@ -153,10 +250,10 @@ mod tests {
     }
 
     #[test]
-    fn pci_devices_are_read_by_address_and_by_mapping() {
-        let config = "hostpci0: host=0A:00.0;0a:00.1,pcie=1\nhostpci1: mapping=gpu\nusb0: 1-2\n";
-        let gpu = PciDevice::Mapped("gpu".to_owned());
-        let expected = [PciDevice::at("0000:0a:00.0"), PciDevice::at("0000:0a:00.1"), gpu];
+    fn only_pci_devices_that_one_vm_alone_can_have_are_claimed() {
+        let config = "hostpci0: host=0A:00.0;0a:00.1,pcie=1\nhostpci1: mapping=gpu\nusb0: 1-2\n\
+            hostpci2: mapping=ports\nhostpci3: 0e:00.0,mdev=nvidia-63\n";
+        let expected = ["0000:0a:00.0", "0000:0a:00.1", "0000:0b:00"].map(PciDevice::at);
         assert_eq!(claims(Kind::Qemu, config).pci_devices, expected);
     }
 }

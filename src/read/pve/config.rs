@@ -4,7 +4,9 @@
 //! differ in small ways. Values are not interpreted here.
 
 use crate::facts::pve::config_types::{Kind, Note};
-use crate::facts::pve::perl::{self, PerlPattern, all_blank, excerpt, lossy, trim_end, trim_start};
+use crate::facts::pve::perl::{
+    self, PerlPattern, all_blank, boolean, excerpt, is_true, lossy, trim_end, trim_start,
+};
 use crate::read::pve::drive::{self, DriveOption, container_key, vm_key};
 use crate::read::pve::resource_lines::rejection;
 use crate::read::pve::vm_setting::vm_setting;
@@ -74,6 +76,11 @@ impl GuestSection {
             Kind::Lxc => values.next(),
         }
     }
+
+    /// Whether a boolean setting such as `onboot` is on.
+    pub(super) fn is_on(&self, kind: Kind, key: &str) -> bool {
+        self.setting(kind, key).is_some_and(|text| boolean(text).unwrap_or(is_true(text)))
+    }
 }
 
 /// How many of a config's ignored lines are named. The rest are only counted.
@@ -139,7 +146,7 @@ impl GuestConfig {
 
 /// Whether a container's mount point names a size, as in `ceph:8`. Proxmox VE creates the volume
 /// when it applies the line (`apply_pending_mountpoint`).
-fn is_yet_to_be_created(kind: Kind, entry: &KeyValue) -> bool {
+pub(super) fn is_yet_to_be_created(kind: Kind, entry: &KeyValue) -> bool {
     static SIZE: PerlPattern = PerlPattern::new(r"^[^:\s]+:\d+(\.\d+)?$");
     let is_size = |bus| SIZE.is_match(drive::read_drive(bus, &entry.value).file);
     kind == Kind::Lxc

@@ -111,8 +111,6 @@ pub(crate) struct DriveLine<'v> {
     pub read_only: bool,
     /// `snapshot=1`: the guest's writes go to a temporary file.
     pub overlay: bool,
-    /// `shared=1`: it is available on all nodes.
-    pub shared: bool,
     /// `size=32G`, `cache=writeback` and `aio=native`, as the line has them.
     pub size: Option<&'v [u8]>,
     pub cache: Option<&'v [u8]>,
@@ -135,7 +133,6 @@ pub(crate) fn read_drive(bus: Bus, value: &[u8]) -> DriveLine<'_> {
     let cdrom = found.get("media") == Some(b"cdrom");
     let read_only = found.get("ro") == Some(b"1");
     let overlay = found.get("snapshot") == Some(b"1");
-    let shared = found.get("shared") == Some(b"1");
     let mut rejected = if !container && value.contains(&b'\r') {
         Some(Dropped::wrong("a carriage return".to_owned()))
     } else {
@@ -152,7 +149,7 @@ pub(crate) fn read_drive(bus: Bus, value: &[u8]) -> DriveLine<'_> {
     let size = found.get("size");
     let cache = found.get("cache");
     let aio = found.get("aio");
-    DriveLine { file, cdrom, read_only, overlay, shared, size, cache, aio, rejected, unusable }
+    DriveLine { file, cdrom, read_only, overlay, size, cache, aio, rejected, unusable }
 }
 
 /// Parses `vmstate`, which is a plain volume ID: commas have no special meaning.
@@ -164,7 +161,6 @@ fn vmstate(value: &[u8]) -> DriveLine<'_> {
         cdrom: false,
         read_only: false,
         overlay: false,
-        shared: false,
         size: None,
         cache: None,
         aio: None,

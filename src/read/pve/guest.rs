@@ -4,7 +4,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::guest_identity::{GuestIdentity, uid};
 use crate::facts::pve::config_types::{Dropped, Kind, Note};
 use crate::facts::pve::guest::{Disk, Guest, RbdDriver, Refusal, RefusalKind, Role};
-use crate::facts::pve::perl::{boolean, excerpt, is_true, lossy};
+use crate::facts::pve::perl::{excerpt, lossy};
 use crate::facts::pve::volume::{content_type, is_cloudinit, rbd_name, split_volid};
 use crate::read::pve::config::{self, GuestConfig, GuestSection, KeyValue};
 use crate::read::pve::drive::{self, Bus, DriveLine, DriveOption, container_key, vm_key};
@@ -112,7 +112,6 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
     notes.extend(storages.notes.iter().filter(about).cloned());
     let fatal = parser_dies.as_ref().map(|note| Dropped::wrong(note.text.clone()));
     let setting = |key: &str| main.setting(source.kind, key);
-    let flag = |key: &str| setting(key).is_some_and(|text| boolean(text).unwrap_or(is_true(text)));
     let of_vm = |key: &str| setting(key).filter(|_| source.kind == Kind::Qemu);
     let has_cloudinit =
         lines.iter().any(|line| line.trouble.is_none() && line.is_cloudinit_of(source));
@@ -126,8 +125,8 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
         node: source.node.to_owned(),
         name: setting(if source.kind == Kind::Qemu { "name" } else { "hostname" }).map(lossy),
         lock: setting("lock").map(lossy),
-        template: flag("template"),
-        onboot: flag("onboot"),
+        template: main.is_on(source.kind, "template"),
+        onboot: main.is_on(source.kind, "onboot"),
         hookscript: setting("hookscript").map(lossy),
         cicustom: parts.unwrap_or_default(),
         isos: lines.iter().filter_map(VolumeLine::iso).collect(),
@@ -151,7 +150,10 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
         disks: lines
             .iter()
             .filter_map(|line| line.disk(source, storages, fatal.clone()))
-            .map(|disk| Disk { unopened: is_unopened(disk.role, flag("template"), &of_vm), ..disk })
+            .map(|disk| Disk {
+                unopened: is_unopened(disk.role, main.is_on(source.kind, "template"), &of_vm),
+                ..disk
+            })
             .collect(),
         refusals: if fatal.is_none() { refusals(source, storages, &lines) } else { Vec::new() },
         storages_behind_mark: storages.behind_mark.clone(),

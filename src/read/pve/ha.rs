@@ -54,6 +54,12 @@ pub fn managed(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
     Ok(if is_ignored { BTreeMap::new() } else { managed })
 }
 
+/// Whether the boot or HA is to start a guest that is no template. `resource` is its entry in
+/// [`managed`].
+pub fn starts_unattended(onboot: bool, resource: Option<&Resource>) -> bool {
+    resource.map_or(onboot, |resource| resource.state == "started")
+}
+
 /// What the manager writes after each of its rounds (`PVE::HA::Manager`).
 #[derive(Deserialize, Default)]
 #[serde(default)]

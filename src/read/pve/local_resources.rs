@@ -163,7 +163,7 @@ fn of_qemu(main: &GuestSection) -> impl Iterator<Item = (&'static str, LocalReso
 }
 
 /// Returns the resource that a network, device or shared directory line requires.
-pub(super) fn device(kind: Kind, key: &str, value: &str) -> Option<LocalResource> {
+fn device(kind: Kind, key: &str, value: &str) -> Option<LocalResource> {
     let host = || option(value, "host").or_else(|| first(value)).map(str::to_ascii_lowercase);
     let mapped =
         |mapping, key| Some(LocalResource::Mapped(mapping, option(value, key)?.to_owned()));
@@ -366,6 +366,38 @@ fn entries(text: &str, node: &str) -> BTreeMap<String, Vec<MappingEntry>> {
         (section.id.clone(), entries.collect())
     };
     mappings(text).into_iter().map(of).collect()
+}
+
+/// Returns the path in a container's line such as `dev0: /dev/sdb`.
+pub(super) fn container_device(kind: Kind, key: &str, value: &str) -> Option<String> {
+    if kind != Kind::Lxc || key.trim_end_matches(|c: char| c.is_ascii_digit()) != "dev" {
+        return None;
+    }
+    option(value, "path").or_else(|| first(value)).map(str::to_owned)
+}
+
+/// Returns the addresses on `node` of the PCI devices in a VM's line that no other VM can have at
+/// the same time. Several VMs can have mediated devices of one card, or a mapping with a choice.
+pub(super) fn exclusive_pci_addresses(
+    root: &Root,
+    node: &str,
+    key: &str,
+    value: &str,
+) -> Result<Vec<String>, Failure> {
+    if option(value, "mdev").is_some() {
+        return Ok(Vec::new());
+    }
+    match device(Kind::Qemu, key, value) {
+        Some(LocalResource::Pci(addresses)) => Ok(addresses),
+        Some(LocalResource::Mapped(MappedResource::Pci, name)) => {
+            let text = root.read_text(MappedResource::Pci.file())?.unwrap_or_default();
+            Ok(match entries(&text, node).get(&name).map(Vec::as_slice) {
+                Some([only]) => only.path.split(';').map(str::to_ascii_lowercase).collect(),
+                _ => Vec::new(),
+            })
+        }
+        _ => Ok(Vec::new()),
+    }
 }
 
 /// Returns the keys of the guest's local disks that exist only on its own node and have no replica

@@ -5,6 +5,7 @@ pub mod backup_task;
 pub mod block_options;
 pub mod boot_order;
 pub mod claims;
+pub mod cluster_log;
 pub mod cluster_tasks;
 pub mod config;
 pub mod connection;

@@ -231,14 +231,6 @@ impl Tasks {
         tasks.any(|task| self.was_running_at(task, Duration::from_secs(time)))
     }
 
-    /// Whether a file was last written while one of `tasks` may have been backing up this guest.
-    pub fn was_written_in_backup(&self, tasks: &[Task], vmid: u32, file: &Path) -> bool {
-        let Some(written) = modified(file) else { return false };
-        let is_backup =
-            |task: &&Task| task.kind == "vzdump" && task.vmid.is_none_or(|id| id == vmid);
-        tasks.iter().filter(is_backup).any(|task| self.was_running_at(task, written))
-    }
-
     /// `time` is since the Unix epoch.
     fn was_running_at(&self, task: &Task, time: Duration) -> bool {
         let end = modified(&task.path).filter(|_| self.status(task) != TaskStatus::Running);
@@ -286,16 +278,6 @@ impl Tasks {
         let mut starts = tasks.iter().filter(is_later_start);
         let is_old = starts.any(|task| task.logged_status() == Some(TaskStatus::Done));
         (!is_old).then_some(self.time_since_boot(written))
-    }
-
-    /// Returns when a file was last written, as time since boot, if that was in this boot.
-    pub fn written_in_this_boot(&self, file: &Path) -> Option<Duration> {
-        let written = modified(file)?;
-        // While the clock is behind, a file from an earlier boot has a date in the future.
-        if written > now() && self.by_boot_clock(written).is_none() {
-            return None;
-        }
-        Some(self.time_since_boot(written)).filter(|at| !at.is_zero())
     }
 
     /// Converts a time since the Unix epoch. A time before the boot becomes zero.
@@ -702,22 +684,6 @@ mod tests {
                 assert_eq!(failed_at.is_some(), has_failed, "{error}");
             }
         }
-    }
-
-    #[test]
-    fn a_config_is_of_this_boot_only_if_its_date_fits_the_clock_of_this_boot() {
-        let (_directory, root) = crate::testing::tree(&[("/100.conf", "")]);
-        let (file, year) = (root.path("/100.conf"), Duration::from_hours(365 * 24));
-        let is_new = |booted: Duration, written: Duration| {
-            let config = std::fs::File::options().append(true).open(&file).unwrap();
-            config.set_modified(UNIX_EPOCH + written).unwrap();
-            let tasks = Tasks::after(&root, EarlierTasks { booted, logs: BTreeSet::new() });
-            tasks.written_in_this_boot(&file).is_some()
-        };
-        let (booted, second) = (now() - since_boot(), Duration::from_secs(1));
-        assert!(is_new(booted, booted + second) && !is_new(booted, booted - second));
-        assert!(!is_new(booted, booted + year), "the clock is behind");
-        assert!(is_new(booted + year, booted + year + second), "the clock was ahead");
     }
 
     #[test]

@@ -155,12 +155,14 @@ fn after_a_long_outage_only_a_script_that_can_run_twice_gets_its_guest_back() {
 }
 
 /// Proxmox VE waits 120 s or more for a large VM. Here Ceph returns after every check of the hook
-/// would have ended, and an earlier guest was deferred.
+/// would have ended. The earlier guest was deferred for another cluster, as far as the files say.
 #[test]
 fn a_script_runs_once_for_as_long_as_proxmox_ve_itself_waits_for_ceph() {
-    let mut boot = Boot::new();
-    boot.node.append("/etc/rbd-preflight/config.yaml", "check_deadline: 4\n");
+    let mut boot = Boot::with_short_checks();
     let first = boot.guest("order=1,up=0");
+    let other_cluster = "\nrbd: far\n\tmonhost 127.0.0.9:1\n\tpool rbd\n\tcontent images\n";
+    boot.node.append("/etc/pve/storage.cfg", other_cluster);
+    boot.add_line(first, &format!("scsi0: far:vm-{first}-disk-0,size=8M"));
     let second = boot.guest_with_script("order=2,up=0", CANNOT_RUN_TWICE);
     boot.use_real_qemu(second);
     boot.node.lab.pause("all");
@@ -170,8 +172,36 @@ fn a_script_runs_once_for_as_long_as_proxmox_ve_itself_waits_for_ceph() {
     assert!(boot.is_deferred(first) && !boot.is_deferred(second), "{}", boot.log("qmstart"));
     assert!(boot.log("qmstart").contains(LEFT_TO_PVE), "{}", boot.log("qmstart"));
     std::thread::sleep(Duration::from_secs(8));
-    boot.recover(&[first, second]);
+    boot.node.lab.resume("all");
+    boot.wait_for("the guest to run", |boot| boot.started() == [second]);
     assert_eq!(boot.pre_starts(second), 1);
+}
+
+/// Without the tool, the two earlier guests would each use up their time before the third's turn.
+#[test]
+fn a_script_is_not_run_while_earlier_guests_wait_for_its_cluster() {
+    let mut boot = Boot::with_short_checks();
+    let plain = ["order=1,up=0", "order=2,up=0"].map(|startup| boot.guest(startup));
+    let [strict, stopped_short] =
+        [(); 2].map(|()| boot.guest_with_script("order=3,up=0", CANNOT_RUN_TWICE));
+    let timeout = format!("/fakes.fail/{strict}");
+    boot.node.write(&timeout, "1\nstart failed: got timeout\n");
+    boot.miss_ceph(&[plain[0], plain[1], strict, stopped_short], &[]);
+    assert_eq!([strict, stopped_short].map(|vmid| boot.pre_starts(vmid)), [0, 0]);
+    let advice = format!(
+        "The hookscript of guest {stopped_short} has not run yet; the guest's next start runs it, \
+            as does `qm start {stopped_short}`"
+    );
+    assert!(boot.log("qmstart").contains(&advice), "{}", boot.log("qmstart"));
+    boot.log_in();
+    boot.pass_five_minutes(&[stopped_short]);
+    boot.wait_for("the mail", |boot| boot.mails().contains(&advice));
+
+    std::fs::remove_file(boot.node.path(&timeout)).unwrap();
+    boot.recover(&[plain[0], plain[1], strict]);
+    assert_eq!(boot.started(), [plain[0], plain[1], strict]);
+    boot.start_by_hand(stopped_short);
+    assert_eq!([strict, stopped_short].map(|vmid| boot.pre_starts(vmid)), [1, 1]);
 }
 
 /// Ceph says at once that it is paused or full, so no check waits for it.

@@ -73,8 +73,10 @@ impl Boot {
         self.node.lab.resume("all");
         self.await_end();
         let by_hand = self.run(&program(), &["start", "--all", "--onboot", "--yes"]);
+        assert_eq!(by_hand.code, 4, "{by_hand:?}");
         let said = [self.said(), self.mails(), self.check_all(), by_hand.stdout];
         for (vmid, why) in reasons {
+            assert!(said[3].contains(&format!("`rbd-preflight start {vmid}`")), "{}", said[3]);
             assert!(!self.started().contains(vmid), "{vmid} was started\n{}", self.said());
             let line = format!("uest {vmid} stays down: {why}");
             for text in &said {
@@ -95,7 +97,7 @@ fn has_its_disk(other: u32) -> String {
 }
 
 fn is_rival(other: u32) -> String {
-    format!("guest {other}, which has the same hookscript or PCI device, was started")
+    format!("guest {other} has one of its PCI devices")
 }
 
 #[test]
@@ -107,14 +109,13 @@ fn a_guest_stays_down_whose_disk_outside_ceph_was_given_to_another_guest() {
     let (spare, stopped) = (boot.old_guest("name: spare"), boot.old_guest("name: stopped"));
     let onboot = boot.old_guest("onboot: 1");
     boot.miss_ceph(&[attached, detached, with_volume], &[detached]);
+    boot.run("qm", &["stop", &onboot.to_string()]);
 
     boot.add_line(spare, "scsi1: /dev/sdb");
     boot.start_by_hand(spare);
-    boot.add_line(onboot, "scsi1: /dev/sdc");
+    boot.add_line(onboot, "scsi1: /dev/sdc,shared=1");
     boot.add_line(stopped, "scsi1: local:1/vm-1-disk-0.raw");
-    boot.wait_for("the service to notice", |boot| boot.said().matches("stays down").count() == 3);
-    // The service sends the mail after it has written its log.
-    boot.wait_for("the mail", |boot| boot.mails().contains(&has_its_disk(stopped)));
+    boot.start_by_hand(onboot);
     boot.start_by_hand(stopped);
     let reasons = [(attached, spare), (detached, onboot), (with_volume, stopped)];
     boot.assert_stay_down(&reasons.map(|(vmid, other)| (vmid, has_its_disk(other))));
@@ -152,7 +153,9 @@ fn a_guest_stays_down_whose_disk_is_mounted_on_the_host() {
 fn the_service_does_not_run_a_script_that_would_shut_a_rival_down() {
     let mut boot = Boot::new();
     let first = boot.guest_with_script("order=1,up=0", TAKES_TURNS);
-    let (by_script, by_card) = (boot.old_guest("name: second"), boot.old_guest("hostpci0: 01:00"));
+    boot.add_line(first, "hostpci0: mapping=gpu");
+    boot.node.write("/etc/pve/mapping/pci.cfg", "gpu\n\tmap node=pve1,path=0000:02:00\n");
+    let [by_script, by_card] = ["hostpci0: 02:00", "hostpci0: 01:00"].map(|it| boot.old_guest(it));
     boot.set_hookscript(by_script, Some(&format!("local:snippets/{first}.sh")));
     let detached = boot.guest_with_script("order=1,up=0", "");
     boot.set_hookscript(detached, Some(&format!("local:snippets/{detached}.sh")));
@@ -167,6 +170,39 @@ fn the_service_does_not_run_a_script_that_would_shut_a_rival_down() {
     assert!(boot.runs(by_script) && boot.pre_starts(first) == 1, "{}", boot.said());
     boot.assert_starts_by_its_number(first);
     assert!(!boot.runs(by_script), "the script does what it is for");
+}
+
+/// Once somebody has started it, HA has the standby in the state `started`, like any other guest.
+#[test]
+fn a_guest_stays_down_whose_standby_was_started_through_ha() {
+    let mut boot = Boot::new();
+    let with_disk = boot.guest_with(&boot.plug_in("sdb"));
+    let with_card = boot.guest_with_script("order=0,up=0", "");
+    boot.add_line(with_card, "hostpci0: 01:00");
+    let standbys = ["scsi1: /dev/sdb", "hostpci0: 01:00"].map(|config| boot.old_guest(config));
+    let resources = standbys.map(|vmid| format!("vm: {vmid}\n\tstate stopped\n\n"));
+    boot.node.write("/etc/pve/ha/resources.cfg", &resources.concat());
+    boot.miss_ceph(&[with_disk, with_card], &[with_card]);
+    for standby in standbys {
+        boot.start_by_hand(standby);
+        boot.wait_for("HA to start the standby", |boot| boot.runs(standby));
+    }
+    let [by_disk, by_card] = standbys;
+    boot.assert_stay_down(&[(with_disk, has_its_disk(by_disk)), (with_card, is_rival(by_card))]);
+}
+
+#[test]
+fn a_guest_waits_while_its_mounts_cannot_be_read() {
+    let mut boot = Boot::new();
+    let vmid = boot.guest_with(&boot.plug_in("sdb"));
+    boot.defer(&[vmid]);
+    std::fs::create_dir(boot.node.path("/proc/swaps")).unwrap();
+    boot.node.lab.resume("all");
+    boot.wait_for("the doubt", |boot| boot.said().contains("/proc/swaps") || boot.runs(vmid));
+    boot.await_rounds(2);
+    assert!(!boot.runs(vmid), "{}", boot.said());
+    std::fs::remove_dir(boot.node.path("/proc/swaps")).unwrap();
+    boot.recover(&[vmid]);
 }
 
 #[test]
@@ -185,20 +221,21 @@ fn a_guest_whose_place_is_taken_is_not_handed_back_to_ha() {
 fn guests_come_back_that_only_seem_to_share_a_disk() {
     let mut boot = Boot::new();
     let disks = ["sdb", "sdc", "sdd", "sde", "sdf", "sdg"].map(|disk| boot.plug_in(disk));
-    let [read_only, unused, old_copy, in_a_pair, marked, backed_up] = &disks;
+    let [read_only, unused, old_copy, in_a_pair, pending, backed_up] = &disks;
     let iso = "local:iso/debian.iso,media=cdrom";
     boot.node.write("/var/lib/vz/template/iso/debian.iso", "");
     let clone_of = |vmid| format!("local:9/base-9-disk-0.raw/{vmid}/vm-{vmid}-disk-0.qcow2");
     let mut guests = Vec::from_iter(disks.iter().map(|disk| boot.guest_with(disk)));
     guests.extend([boot.guest_with(iso), boot.guest_with(&clone_of(1))]);
-    boot.old_guest(&format!("scsi1: {old_copy}"));
+    let tagged = boot.old_guest(&format!("lock: backup\nscsi1: {old_copy}"));
     let in_backup = boot.old_guest(&format!("scsi1: {backed_up}"));
     let peers = [
         boot.old_guest(&format!("onboot: 1\nstartup: order=2,up=0\nscsi1: {in_a_pair}")),
         boot.local_guest("order=2,up=0"),
     ];
-    boot.add_line(peers[1], &format!("scsi1: {marked},shared=1"));
+    boot.add_line(peers[1], &format!("scsi1: {pending}\n[PENDING]\nmemory: 128"));
     boot.defer(&guests);
+    boot.add_line(tagged, "tags: old");
 
     let spare = boot.old_guest("name: spare");
     let drives = format!("scsi1: {read_only},ro=1\nunused0: {unused}\nide2: {iso}");
@@ -212,7 +249,7 @@ fn guests_come_back_that_only_seem_to_share_a_disk() {
 
 impl Boot {
     /// Leaves a stopped VM as its backup does: locked, and with a process but no start task.
-    fn begin_backup(&mut self, vmid: u32) {
+    pub(super) fn begin_backup(&mut self, vmid: u32) {
         // This stands for the task's worker, and then for QEMU.
         let sleep = ["-c", "import time; time.sleep(600)", "-id", &vmid.to_string()];
         self.begin(self.command("python3", &sleep), "/backup.log");
@@ -252,19 +289,21 @@ fn guests_come_back_whose_devices_are_not_mounted_by_an_administrator() {
 }
 
 #[test]
-fn a_guest_comes_back_beside_guests_with_its_script_that_are_no_rivals() {
+fn a_guest_comes_back_beside_guests_that_only_have_its_script() {
     let mut boot = Boot::new();
-    let [helper, in_backup, onboot] = ["", "", "onboot: 1"].map(|config| boot.old_guest(config));
+    let [helper, in_backup, by_cron, onboot] =
+        ["", "", "", "onboot: 1"].map(|it| boot.old_guest(it));
     let starts_helper = format!(
         "if [ $2 = pre-start -a $(cat main) = $1 -a ! -e calls.{helper} ]; then \
             qm start {helper}; fi\n"
     );
     let vmid = boot.guest_with_script("order=1,up=0", &starts_helper);
     boot.node.write("/main", &vmid.to_string());
-    for other in [helper, in_backup, onboot] {
+    for other in [helper, in_backup, by_cron, onboot] {
         boot.set_hookscript(other, Some(&format!("local:snippets/{vmid}.sh")));
     }
     boot.miss_ceph(&[vmid], &[vmid]);
     boot.begin_backup(in_backup);
-    boot.recover(&[vmid, helper, onboot]);
+    boot.start_by_hand(by_cron);
+    boot.recover(&[vmid, helper, by_cron, onboot]);
 }

@@ -8,6 +8,7 @@ use super::scenario::{Event, SPARE};
 use super::systemd::{await_quorum, kill_service, run_service, start_service};
 use crate::chance::seconds;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
+use rbd_preflight::flow::deferred_starts::ledger::PersonRequest;
 use rbd_preflight::flow::deferred_starts::node_reading::NodeReading;
 
 pub fn act(p: &Process, event: Event) {
@@ -54,7 +55,9 @@ pub fn act(p: &Process, event: Event) {
         }
         Event::GiveAwayLocalDisk(vmid) => {
             p.machine().guest(vmid).local_disk_given = Some(now);
-            object(vmid, Wish::TakeLocalDisk);
+            if p.machine().guest(vmid).does_spare_run {
+                object(vmid, Wish::TakeLocalDisk);
+            }
             p.pause_between(1000, 30_000);
             start_spare(p, vmid);
         }
@@ -66,6 +69,14 @@ pub fn act(p: &Process, event: Event) {
             }
         }
         Event::StartRival(vmid) => start_spare(p, vmid),
+        Event::TakePlaceUnseen(vmid, trace) => {
+            let machine = &mut *p.machine();
+            machine.traces.push((now, trace));
+            if machine.is_watched(now) && machine.has_had_turn(vmid) {
+                machine.guest(vmid).history.replaced_at = Some(now);
+            }
+        }
+        Event::LookAround(trace) => p.machine().traces.push((now, trace)),
         Event::MoveToAnotherNode(vmid) => {
             if p.machine().guest(vmid).locked_by.is_none() {
                 p.machine().guest(vmid).is_here = false;
@@ -103,6 +114,8 @@ fn start_spare(p: &Process, vmid: u32) {
         return;
     }
     begin_task(p, TaskKind::Start(vmid + SPARE), p.pid, Starter::Person);
+    let is_standby = vmid.is_multiple_of(2) && p.machine().is_watched(p.time());
+    p.machine().guest(vmid).is_spare_started_by_ha |= is_standby;
     p.machine().record_rival(vmid, p.time());
     p.pause_between(500, 3000);
     p.machine().guest(vmid).does_spare_run = true;
@@ -190,21 +203,30 @@ fn stop_some_task(p: &Process) {
 
 /// `rbd-preflight start --all --onboot`, as `commands::deferred_starts` does it.
 fn start_all_onboot(p: &Process) {
-    if !p.machine().has_tool || p.machine().service.is_some() {
+    if !p.machine().has_tool {
         return;
     }
-    let episode = p.time();
+    let at = p.time();
     let Ok(node) = NodeReading::read_with_qemus(p) else { return };
-    let startable = node.startable(p, episode).into_iter();
-    let chosen: Vec<u32> = startable.filter(|it| it.1.is_none()).map(|it| it.0).collect();
-    {
-        let machine = &mut *p.machine();
-        if chosen.is_empty() || machine.service.is_some() {
+    let startable = node.startable(p, at).into_iter();
+    let vmids: Vec<u32> = startable.filter(|it| it.1.is_none()).map(|it| it.0).collect();
+    if vmids.is_empty() || p.machine().request.as_ref().is_some_and(|later| later.at > at) {
+        return;
+    }
+    let request = PersonRequest { at, vmids };
+    p.machine().request = Some(request.clone());
+    p.machine().record_person_episode(&request.vmids, at);
+    while p.machine().service.is_some() {
+        p.pause(seconds(2));
+        if p.machine().ledger.outcomes(&request).is_some() {
             return;
         }
+    }
+    {
+        let machine = &mut *p.machine();
         (machine.service, machine.holds_service_lock) = (Some(p.pid), true);
         machine.is_service_by_hand = true;
-        machine.record_person_episode(&chosen, episode);
+        machine.record_service_by_hand();
     }
-    run_service(p, &chosen, episode);
+    run_service(p, Starter::Person);
 }

@@ -10,7 +10,7 @@
 //! 3. "The guest stays down" stays true, and is said of every guest that the service gives up.
 //!    "The guest is running" is only said of one that has run.
 //! 4. No guest overtakes a deferred one of the same pool, unless its own script has run in the
-//!    boot's "Start all".
+//!    boot's "Start all", or the deferred one was left to a person.
 //! 5. With a healthy Ceph nothing is deferred. There is one bulk start at a time. The service ends,
 //!    at the latest with `late_start`. So do the tries of a guest that keeps failing, and the wait
 //!    for a living client.
@@ -21,10 +21,15 @@
 //!    dead. If the first guest's script cannot run twice, that guest starts whenever Proxmox VE
 //!    alone starts it, unless a lock, the loss of quorum or its own QEMU makes it fail.
 //! 9. The service asks for no start of a guest whose disk outside Ceph somebody has taken, or whose
-//!    script would meet a rival that it has not seen.
+//!    script would meet a rival.
+//! 10. Once Ceph has held a guest up for five minutes, the service does not ask for its start if
+//!     somebody has taken its place, even in a way that the tool cannot see. It leaves a guest to a
+//!     person only after those five minutes, and only if a person has been at work. A guest that
+//!     has only waited for its turn is not left to one.
 //!
 //! Besides those in invariant 1, there are these exceptions. [`crate::excuses`] counts them all.
 //!
+//! - A guest that was held up for five minutes stays down after a person's harmless work too.
 //! - A guest is held back if another guest's config, of unknown age, names one of its disks.
 //! - A guest stays down if only its own script can open the way to its storage, and that script has
 //!   not done so. The service never sees such a storage come back, so it asks for no start.
@@ -62,6 +67,8 @@ const STALLS: Duration = seconds(20);
 const SHORT_OUTAGE: Duration = seconds(15);
 /// A client that keeps a disk open for so many times `watcher_grace` counts as alive.
 const ALIVE_AFTER: u32 = 5;
+/// After this time, a guest that is held up is left to a person who has stepped in.
+const SHORT_DELAY: Duration = seconds(300);
 /// How long the service may take to notice that `late_start` is over.
 const LAST_ROUNDS: Duration = seconds(150);
 
@@ -71,11 +78,16 @@ pub struct Outcome {
     pub excuses: BTreeSet<Excuse>,
     /// The guests whose pool came back, against which nobody objected, and that had no fault of
     /// their own. Those of them that stayed down are counted by the reason: a doubtful config held
-    /// them back, their own script has failed, or anything else.
+    /// them back, their own script has failed, anything else, or a person has stepped in.
     pub guests: u64,
     pub held_back: u64,
     pub failed_by_script: u64,
     pub left_down: u64,
+    pub left_to_person: u64,
+    /// The guests that have never run, for whatever reason, if no administrator was at work.
+    pub down_unattended: u64,
+    /// Whether somebody has taken the place of a guest that was then held up for long.
+    pub has_replaced_guest: bool,
     /// From when the first deferred guest's disks could be opened, to its start.
     pub delay: Option<Duration>,
 }
@@ -132,8 +144,15 @@ pub struct History {
     wishes: Vec<(Wish, Duration)>,
     /// Whether a person has ever objected, in any episode.
     was_objected_to: bool,
-    /// When somebody began to start a guest with the same script.
+    /// When somebody began to start a guest with the same graphics card.
     rival_since: Option<Duration>,
+    /// When its first start in this outage began, and whether a person has asked for it since.
+    pub first_start: Option<Duration>,
+    is_by_person: bool,
+    /// When a bulk start that had it was first aborted.
+    passed_over: Option<Duration>,
+    /// When somebody took its place in a way that the tool cannot see.
+    pub replaced_at: Option<Duration>,
     /// When it was first told "start deferred".
     deferred_at: Option<Duration>,
     /// Whether the service has to look after it without such a promise.
@@ -163,6 +182,7 @@ pub struct History {
     pub deferred_qemu_exits: u32,
     pub handed_back: Option<Duration>,
     said: Option<CloseReason>,
+    said_at: Duration,
     /// Since when each check of the service has found its disk in use, with nothing else going on.
     in_use_since: Option<Duration>,
     /// Whether a short `late_start` has ended before it ran.
@@ -181,13 +201,41 @@ impl History {
 
     fn begin_episode(&mut self, at: Duration) {
         let lasts = |wish: &Wish| {
-            matches!(wish, Wish::OnbootOff | Wish::MapDisk | Wish::MountDisk | Wish::Move)
+            use Wish::{MapDisk, MountDisk, Move, OnbootOff, TakeLocalDisk};
+            matches!(wish, OnbootOff | MapDisk | MountDisk | TakeLocalDisk | Move)
         };
         let mut wishes = std::mem::take(&mut self.wishes);
         wishes.retain(|(wish, since)| *since >= at || lasts(wish));
-        let Self { was_objected_to, has_ever_run, .. } = *self;
-        *self = Self { episode: at, wishes, was_objected_to, has_ever_run, ..Self::default() };
+        let Self { was_objected_to, has_ever_run, rival_since, .. } = *self;
+        *self = Self {
+            episode: at,
+            wishes,
+            was_objected_to,
+            has_ever_run,
+            rival_since,
+            ..Self::default()
+        };
         (self.is_disturbed, self.has_missed_ceph) = (true, true);
+    }
+
+    /// HA's tries are in one outage, until the guest has run or the service has given it up.
+    fn begin_try_of_ha(&mut self, at: Duration) {
+        let is_before_request = self.is_by_person && at < self.episode;
+        if is_before_request || (self.is_left_to_person() && !self.has_run) {
+            return;
+        }
+        let Self { first_start, is_by_person, replaced_at, .. } = *self;
+        let is_same_outage = !self.has_run && self.said.is_none();
+        self.begin_episode(at);
+        self.first_start = Some(at);
+        if is_same_outage {
+            (self.first_start, self.is_by_person, self.replaced_at) =
+                (first_start, is_by_person, replaced_at);
+        }
+    }
+
+    fn is_left_to_person(&self) -> bool {
+        matches!(self.said, Some(CloseReason::LeftToPerson(_)))
     }
 }
 
@@ -222,28 +270,41 @@ impl Machine {
     ) {
         if matches!(answer, HookAnswer::Deferred(_)) {
             if starter == Starter::Boot {
-                self.check_ceph_was_late();
                 self.check_wait_after_script(vmid, disks, now);
             }
-            self.guest(vmid).history.deferred_at.get_or_insert(now);
+            self.record_deferral(vmid, starter, now);
         }
         if starter == Starter::Program && matches!(disks, DiskState::Away(_)) {
             let task = self.tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid));
             let (begun, is_stopped) =
                 (task.map_or(now, |task| task.begun), self.is_service_stopped);
             let history = &mut self.guest(vmid).history;
-            history.begin_episode(begun);
+            history.begin_try_of_ha(begun);
             if is_stopped {
                 history.object(Wish::StopService, begun);
             }
         }
     }
 
+    pub fn record_deferral(&mut self, vmid: u32, starter: Starter, now: Duration) {
+        if starter == Starter::Boot {
+            self.check_ceph_was_late();
+        }
+        self.guest(vmid).history.deferred_at.get_or_insert(now);
+    }
+
     pub fn record_person_episode(&mut self, vmids: &[u32], at: Duration) {
         for vmid in vmids {
-            self.guest(*vmid).history.begin_episode(at);
+            let Guest { history, has_process, .. } = self.guest(*vmid);
+            // A start that has just launched the guest may still have its task.
+            let runs = history.has_run && *has_process;
+            history.begin_episode(at);
+            (history.is_by_person, history.has_run) = (true, runs);
         }
-        // The command is a service too, so it goes on with what a stopped one has left.
+    }
+
+    /// The command is a service too, so it goes on with what a stopped one has left.
+    pub fn record_service_by_hand(&mut self) {
         for guest in &mut self.guests {
             guest.history.wishes.retain(|(wish, _)| *wish != Wish::StopService);
             guest.history.is_disturbed = true;
@@ -292,7 +353,10 @@ impl Machine {
     }
 
     pub fn record_rival(&mut self, vmid: u32, now: Duration) {
-        let Guest { plan, history, .. } = self.guest(vmid);
+        let Guest { plan, history, local_disk_given, .. } = self.guest(vmid);
+        if local_disk_given.is_some() {
+            history.object(Wish::TakeLocalDisk, now);
+        }
         if plan.script.is_some() {
             (history.rival_since, history.was_objected_to) = (Some(now), true);
         }
@@ -300,28 +364,80 @@ impl Machine {
 
     /// The service asks for the guest's start, or hands it back to HA.
     pub fn check_place_is_free(&mut self, vmid: u32, now: Duration) {
-        let Guest { history, script_agreed, .. } = self.guest(vmid);
+        let was_held_up_long = self.was_held_up_long(vmid, now);
+        let history = &self.guest(vmid).history;
         let read = now.saturating_sub(STALLS);
-        let is_unseen = |at: Duration| at < read && script_agreed.is_none_or(|agreed| agreed < at);
         let is_taken = |(wish, at): &(Wish, Duration)| {
             matches!(wish, Wish::TakeLocalDisk | Wish::MountDisk) && *at < read
         };
         if history.wishes.iter().any(is_taken) {
             self.violation("9: a start is asked for although a disk outside Ceph is taken");
-        } else if history.rival_since.is_some_and(is_unseen) {
+        } else if history.rival_since.is_some_and(|at| at < read) {
             self.violation("9: a start is asked for beside a rival");
+        } else if was_held_up_long
+            && !history.is_by_person
+            && history.replaced_at.is_some_and(|at| at < read)
+        {
+            self.violation("10: a late start is asked for although the guest's place is taken");
+        }
+    }
+
+    /// Whether Ceph has been away for longer than the service can miss, five minutes or more after
+    /// the guest's first start.
+    fn was_held_up_long(&self, vmid: u32, now: Duration) -> bool {
+        let Some(first) = self.guests[(vmid - FIRST) as usize].history.first_start else {
+            return false;
+        };
+        let two_checks = self.scenario.settings.check_deadline * 2;
+        self.outages(vmid).iter().any(|outage| {
+            let end = outage.end.min(now);
+            end > first + SHORT_DELAY + STALLS && end > outage.start.max(first) + two_checks
+        })
+    }
+
+    /// The service says that it leaves the guest to a person.
+    fn check_may_leave_to_person(&mut self, vmid: u32, now: Duration) {
+        let is_given_a_disk =
+            |it: &Guest| it.local_disk_given.or(it.shared_since) > Some(Duration::ZERO);
+        if self.traces.is_empty() && !self.guests.iter().any(is_given_a_disk) {
+            self.violation("10: a guest is left to a person, but nobody has been at work");
+        }
+        let Guest { plan, history, has_route, .. } = &self.guests[(vmid - FIRST) as usize];
+        let Some(first) = history.first_start.into_iter().chain(history.passed_over).min() else {
+            return;
+        };
+        // A dead client or a hung QEMU can hold the guest up for this long after an outage.
+        let aftermath = self.scenario.settings.watcher_grace * 2 + seconds(60);
+        let has_only_waited =
+            self.outages(vmid).iter().all(|it| it.end + aftermath < first + SHORT_DELAY)
+                && *has_route
+                && !plan.by_ha
+                && plan.in_use_until.is_zero()
+                && history.deferred_failures == 0
+                && !history.is_disturbed
+                && self.scenario.no_quorum.start > now;
+        if now < first + SHORT_DELAY {
+            self.violation("10: a guest is left to a person before five minutes are over");
+        } else if has_only_waited {
+            self.violation("10: a guest that only waits for its turn is left to a person");
         }
     }
 
     /// A bulk start has lost the quorum.
-    pub fn record_abort(&mut self, starter: Starter, vmids: &[u32]) {
-        vmids.iter().for_each(|it| self.record_failure(*it, starter, Cause::Other, Duration::ZERO));
+    pub fn record_abort(&mut self, starter: Starter, vmids: &[u32], now: Duration) {
+        for &vmid in vmids {
+            self.record_failure(vmid, starter, Cause::Other, Duration::ZERO);
+            self.guest(vmid).history.passed_over.get_or_insert(now);
+        }
     }
 
     pub fn record_stopped_task(&mut self, pid: Pid, now: Duration) {
         let task = self.tasks.iter().find(|task| task.pid == pid).expect("it is running");
         let Task { kind, starter, begun, .. } = *task;
         match kind {
+            // A person who has asked for the guest since only clears the way.
+            TaskKind::Start(vmid)
+                if begun < self.guests[(vmid - FIRST) as usize].history.episode => {}
             TaskKind::Start(vmid) => self.guest(vmid).history.object(Wish::StopStart, now),
             _ if starter == Starter::Person && task.was_seen_running => {}
             _ => {
@@ -338,12 +454,15 @@ impl Machine {
         }
     }
 
-    pub fn record_report(&mut self, event: FlowEvent<'_>) {
+    pub fn record_report(&mut self, event: FlowEvent<'_>, now: Duration) {
         match event {
-            FlowEvent::Closed(closed) => {
+            FlowEvent::Closed(closed, _) => {
                 for (vmid, close_reason) in closed {
+                    if let CloseReason::LeftToPerson(_) = close_reason {
+                        self.check_may_leave_to_person(*vmid, now);
+                    }
                     let history = &mut self.guest(*vmid).history;
-                    history.said = Some(close_reason.clone());
+                    (history.said, history.said_at) = (Some(close_reason.clone()), now);
                     if *close_reason == CloseReason::HasRun && !history.has_ever_run {
                         self.violation("3: called running, but it has never run");
                     }
@@ -352,7 +471,9 @@ impl Machine {
             FlowEvent::Finished(status, _) => {
                 for vmid in status.down.keys() {
                     let guest = self.guest(*vmid);
-                    if guest.plan.by_ha && !guest.ha_gave_up && guest.history.wishes.is_empty() {
+                    let is_up_to_ha =
+                        guest.history.wishes.is_empty() && !guest.history.is_left_to_person();
+                    if guest.plan.by_ha && !guest.ha_gave_up && is_up_to_ha {
                         self.violation("3: called down before HA has tried it");
                     }
                 }
@@ -483,7 +604,7 @@ impl Machine {
         let task = self.tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid));
         let begun = task.map_or(now, |task| task.begun);
         let guest = self.guest(vmid);
-        let (plan, history, watched) = (guest.plan, guest.history.clone(), guest.watched_until);
+        let (plan, mut history, watched) = (guest.plan, guest.history.clone(), guest.watched_until);
         (guest.history.has_run, guest.history.has_ever_run) = (true, true);
         guest.history.started = now;
         guest.history.has_started_safely |= starter != Starter::Person && now >= plan.in_use_until;
@@ -517,6 +638,10 @@ impl Machine {
             .iter()
             .rfind(|it| it.starter == starter && it.kind == TaskKind::BulkStart(None));
         let asked = bulk.map_or(begun, |task| task.begun).saturating_sub(STALLS);
+        // A start that still hangs goes on, as root's mail says.
+        if history.is_left_to_person() && begun < history.said_at {
+            history.said = None;
+        }
         if plan.has_hook {
             self.check_is_wanted(&history, history.checked, "started");
         } else if history.started < asked {
@@ -544,7 +669,8 @@ impl Machine {
             let has_trouble = !other.in_use_until.is_zero()
                 || history.deferred_failures > 0
                 || history.is_disturbed
-                || history.was_objected_to;
+                || history.was_objected_to
+                || history.is_left_to_person();
             let is_before = other.pool == plan.pool && other.order < plan.order;
             let is_through = history.has_run && history.holds_up_until <= started;
             is_before && history.deferred_at.is_some() && !is_through && !has_trouble
@@ -572,6 +698,11 @@ impl Machine {
     /// Judges a boot that is over, beside the same boot without the tool.
     pub fn judge(mut self, without_tool: &Self) -> Outcome {
         for (vmid, alone) in self.vmids().zip(&without_tool.guests) {
+            let is_unattended = self.scenario.events.is_empty();
+            let History { has_ever_run, replaced_at, .. } = self.guest(vmid).history;
+            self.outcome.down_unattended += u64::from(is_unattended && !has_ever_run);
+            self.outcome.has_replaced_guest |=
+                replaced_at.is_some() && self.guest(vmid).history.is_left_to_person();
             let is_pool_dead = self.outages(vmid).iter().any(|outage| outage.end >= NEVER);
             let Guest { plan, history, has_route, .. } = self.guest(vmid);
             let (plan, history, has_route) = (*plan, history.clone(), *has_route);
@@ -590,7 +721,9 @@ impl Machine {
             let is_held_back = plan.other_config == Some(OtherConfig::OfUnknownAge);
             if !has_fault && plan.pool.is_some() && !history.is_out_of_time {
                 self.outcome.guests += 1;
-                let count = if is_held_back {
+                let count = if history.is_left_to_person() {
+                    &mut self.outcome.left_to_person
+                } else if is_held_back {
                     &mut self.outcome.held_back
                 } else if history.was_refused_by_script || history.has_run_script_twice {
                     &mut self.outcome.failed_by_script
@@ -600,6 +733,10 @@ impl Machine {
                 *count += u64::from(!history.has_ever_run);
             }
             if history.has_run {
+                continue;
+            }
+            if history.is_left_to_person() {
+                self.outcome.excuses.insert(excuses::LEFT_TO_PERSON);
                 continue;
             }
             let starts_alone = alone.history.has_started_safely && !history.has_ever_run;

@@ -2,13 +2,13 @@
 
 use super::Process;
 use super::invariants::{History, Outcome};
-use super::scenario::{FIRST, GuestPlan, OtherConfig, Scenario};
+use super::scenario::{FIRST, GuestPlan, OtherConfig, Scenario, Trace};
 use super::scripts::Script;
 use crate::chance::{NEVER, seconds};
 use crate::scheduler::Pid;
 use fastrand::Rng;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
-use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
+use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger, PersonRequest};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -37,12 +37,17 @@ pub struct Machine {
     /// When the last bulk start ended.
     pub bulk_start_end: Duration,
     pub notes: BTreeMap<u32, HookNote>,
+    pub request: Option<PersonRequest>,
     pub ledger: Ledger,
+    /// What people have left for the tool to see, and when.
+    pub traces: Vec<(Duration, Trace)>,
     // The rest is for the invariants.
     pub service_kills: u32,
     /// When `late_start` is over for the latest service.
     pub service_due: Duration,
     pub is_service_stopped: bool,
+    /// When the service for the latest outage had its quorum.
+    pub watched_since: Option<Duration>,
     pub outcome: Outcome,
 }
 
@@ -65,6 +70,8 @@ pub struct Guest {
     pub local_disk_given: Option<Duration>,
     pub is_local_disk_mounted: bool,
     pub does_spare_run: bool,
+    /// Whether somebody has asked HA to run its spare guest.
+    pub is_spare_started_by_ha: bool,
     /// When another config came to name its disk, as far as the node can tell.
     pub shared_since: Option<Duration>,
     /// Until when Ceph has the watch of a dead client; `None` before the image was touched.
@@ -106,6 +113,7 @@ impl Machine {
             local_disk_given: None,
             is_local_disk_mounted: false,
             does_spare_run: false,
+            is_spare_started_by_ha: false,
             shared_since: (plan.other_config == Some(OtherConfig::OfUnknownAge))
                 .then_some(Duration::ZERO),
             watched_until: (!plan.dead_client).then_some(Duration::ZERO),
@@ -131,7 +139,10 @@ impl Machine {
             shutting_down_since: None,
             bulk_start_end: Duration::ZERO,
             notes: BTreeMap::new(),
+            request: None,
             ledger: Ledger::default(),
+            traces: Vec::new(),
+            watched_since: None,
             service_kills: 0,
             service_due: Duration::ZERO,
             is_service_stopped: false,
@@ -154,6 +165,18 @@ impl Machine {
     pub fn outages(&self, vmid: u32) -> &[Range<Duration>] {
         let pool = self.guests[(vmid - FIRST) as usize].plan.pool;
         pool.map_or(&[], |pool| &self.scenario.pools[pool].0)
+    }
+
+    /// The Ceph cluster of a guest. A storage that only its script can open has one of its own.
+    pub fn cluster(&self, vmid: u32) -> Option<u32> {
+        let plan = self.guests[(vmid - FIRST) as usize].plan;
+        let pool = plan.pool? as u32;
+        Some(if plan.script == Some(Script::OpensStorage) { vmid } else { pool })
+    }
+
+    /// Whether the service has had time to make its record, so that what people do now is new.
+    pub fn is_watched(&self, now: Duration) -> bool {
+        self.service.is_some() && self.watched_since.is_some_and(|since| now > since + seconds(30))
     }
 
     /// When Ceph next serves a guest's disks.

@@ -5,12 +5,13 @@ use super::invariants::Cause;
 use super::machine::{Task, WATCH_TIMEOUT};
 use super::scripts;
 use super::systemd::await_quorum;
+use super::world::STORAGE;
 use crate::chance::seconds;
 use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deadlines::Patience;
 use rbd_preflight::flow::deferred_starts::hook::{
-    DiskCheck, HookAnswer, StartAttempt, decide_start,
+    DiskCheck, HookAnswer, StartAttempt, decide_start, defer_before_script,
 };
 use rbd_preflight::flow::deferred_starts::ledger::DiskState;
 use rbd_preflight::settings::GuestSettings;
@@ -69,7 +70,7 @@ pub fn start_all(p: &Process, starter: Starter, mut vmids: Vec<u32>) {
         for &vmid in order {
             if !p.machine().has_quorum(p.time()) {
                 status = TaskStatus::Failed("no quorum".to_owned());
-                p.machine().record_abort(starter, &vmids);
+                p.machine().record_abort(starter, &vmids, p.time());
                 break 'orders;
             }
             if !p.machine().guest(vmid).has_process {
@@ -97,6 +98,7 @@ fn await_fewer(p: &Process, tasks: &[usize], than: usize) {
 }
 
 pub fn spawn_start(p: &Process, vmid: u32, starter: Starter) -> usize {
+    p.machine().guest(vmid).history.first_start.get_or_insert(p.time());
     let pid = p.spawn(("start", vmid), move |p| {
         let begun = p.time();
         let status = match start(p, vmid, starter) {
@@ -127,6 +129,12 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
     let locked = p.time();
     if let Some(timeout) = plan.maps_first {
         open_disks(p, vmid, timeout)?;
+    }
+    let may_spare_script = plan.script.is_some() && starter == Starter::Boot;
+    if may_spare_script && p.machine().has_tool && defer_before_script(p, vmid).is_some() {
+        trace!(p, "is deferred before its script");
+        p.machine().record_deferral(vmid, starter, p.time());
+        return Err(Cause::Refused);
     }
     scripts::pre_start(p, vmid)?;
     if plan.has_hook && p.machine().has_tool {
@@ -204,7 +212,13 @@ pub fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
             Patience::Deadline => check_until(p, vmid, starter, deadline),
         };
         p.machine().record_check(vmid, starter, &disks, p.time());
-        DiskCheck { disks: disks.clone(), may_leave_wait_to_pve: disks.is_away(), report: () }
+        let late_storages = [STORAGE.to_owned()].into();
+        DiskCheck {
+            disks: disks.clone(),
+            late_storages,
+            may_leave_wait_to_pve: disks.is_away(),
+            report: (),
+        }
     });
     trace!(p, "the hook answers {answer:?}");
     p.machine().record_answer(vmid, starter, &answer, &disks, p.time());

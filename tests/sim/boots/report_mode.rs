@@ -11,13 +11,13 @@ use super::{HORIZON, Process, pve, systemd};
 use crate::scheduler::Scheduler;
 use crate::seeds::play_all;
 use anyhow::Result;
+use rbd_preflight::facts::activity::Activity;
 use rbd_preflight::facts::boot::{GuestFacts, Starter, TaskFacts, Units};
-use rbd_preflight::facts::claims::DeviceMount;
 use rbd_preflight::flow::deadlines::WOULD_ACT;
-use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
+use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger, PersonRequest};
 use rbd_preflight::flow::deferred_starts::node_reading::apply_settings;
 use rbd_preflight::flow::deferred_starts::service::Service;
-use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
+use rbd_preflight::flow::world::{Clock, FlowEvent, MountScan, NodeReader, World};
 use rbd_preflight::settings::{GuestSettings, Settings};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -48,7 +48,7 @@ fn power_on_with_service(p: &Process) {
     p.spawn(("service", 0), |p| {
         p.machine().holds_service_lock = true;
         let world = InstantNode(p);
-        let service = Service::open(&world, SETTINGS.watcher_grace, &[], Duration::ZERO);
+        let service = Service::open(&world, SETTINGS.watcher_grace, Starter::Boot);
         service.expect("/run can be written").run(&world, SETTINGS.late_start);
         p.machine().holds_service_lock = false;
     });
@@ -67,6 +67,10 @@ impl NodeReader for InstantNode<'_, '_> {
         Ok(self.0.machine().notes.clone())
     }
 
+    fn request(&self) -> Result<Option<PersonRequest>> {
+        Ok(None)
+    }
+
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
         let mut guests = self.0.machine().guest_facts(true);
         guests.values_mut().for_each(|facts| apply_settings(facts, &SETTINGS));
@@ -77,7 +81,7 @@ impl NodeReader for InstantNode<'_, '_> {
         self.0.machine().silent_vms(vmids)
     }
 
-    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> MountScan {
         self.0.machine().mounts(devices)
     }
 
@@ -113,6 +117,10 @@ impl World for InstantNode<'_, '_> {
             is_booting: machine.is_booting,
             has_bulk_start: machine.bulk_start_unit.is_some(),
         })
+    }
+
+    fn activity(&self) -> Activity {
+        self.0.machine().activity(self.now())
     }
 
     fn write_ledger(&self, ledger: &Ledger) -> Result<()> {

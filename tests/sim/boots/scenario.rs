@@ -81,8 +81,13 @@ pub enum Event {
     /// Gives the guest's passed-through disk to its spare guest, and starts that.
     GiveAwayLocalDisk(u32),
     MountLocalDisk(u32),
-    /// Starts the guest's spare guest, which has the same script.
+    /// Starts the guest's spare guest, which has the same graphics card.
     StartRival(u32),
+    /// Takes the guest's place in a way that the tool cannot see, such as an import of its ZFS
+    /// pool.
+    TakePlaceUnseen(u32, Trace),
+    /// Does something harmless.
+    LookAround(Trace),
     MoveToAnotherNode(u32),
     PowerOffInside(u32),
     Backup(u32),
@@ -93,6 +98,15 @@ pub enum Event {
     Upgrade,
     KillService,
     ShutDown,
+}
+
+/// What a person's work leaves for the tool to see.
+#[derive(Debug, Clone, Copy)]
+pub enum Trace {
+    /// A terminal that is open for so long.
+    Terminal(Duration),
+    WebTask,
+    NewGuest,
 }
 
 impl Pool {
@@ -221,6 +235,23 @@ impl Scenario {
                 let scripts = [&[None, opens][..], &others].concat();
                 plan.script = pick(rng, &scripts);
             }
+        }
+        // Half of the administrators also do what the tool cannot see, mostly in a long outage.
+        if !scenario.events.is_empty() && rng.bool() {
+            if rng.bool() {
+                let delay = between(rng, 200, 900);
+                for outage in &mut scenario.pools[0].0 {
+                    outage.end += delay;
+                    if !outage.start.is_zero() {
+                        outage.start += delay;
+                    }
+                }
+            }
+            let terminal = Trace::Terminal(between(rng, 120, 900));
+            let trace = pick(rng, &[terminal, Trace::WebTask, Trace::NewGuest]);
+            let vmid = FIRST + rng.u32(0..scenario.guests.len() as u32);
+            let event = pick(rng, &[Event::TakePlaceUnseen(vmid, trace), Event::LookAround(trace)]);
+            scenario.events.push((between(rng, 1, 700), event));
         }
         scenario
     }

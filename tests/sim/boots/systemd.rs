@@ -40,7 +40,7 @@ pub fn start_service(p: &Process, after: Duration) {
         p.pause(after);
         p.pause_between(20, 500);
         p.machine().holds_service_lock = true;
-        run_service(p, &[], Duration::ZERO);
+        run_service(p, Starter::Boot);
     });
     let machine = &mut *p.machine();
     (machine.service, machine.is_service_by_hand) = (Some(pid), false);
@@ -48,10 +48,13 @@ pub fn start_service(p: &Process, after: Duration) {
 }
 
 /// What `commands::deferred_starts` does once it has the service's lock.
-pub fn run_service(p: &Process, chosen: &[u32], episode: Duration) {
+pub fn run_service(p: &Process, starter: Starter) {
     trace!(p, "begins");
     let GuestSettings { watcher_grace, late_start, .. } = p.machine().scenario.settings;
-    let service = Service::open(p, watcher_grace, chosen, episode).expect("/run can be written");
+    if starter == Starter::Boot && !p.machine().ledger.is_open {
+        p.machine().watched_since = None;
+    }
+    let service = Service::open(p, watcher_grace, starter).expect("/run can be written");
     p.machine().is_service_stopped = false;
     await_quorum(p);
     if !p.machine().is_service_by_hand {
@@ -65,6 +68,7 @@ pub fn run_service(p: &Process, chosen: &[u32], episode: Duration) {
     }
     let due = p.time() + late_start;
     p.machine().record_service_begin(due);
+    p.machine().watched_since.get_or_insert(p.time());
     let end = service.run(p, late_start);
     p.machine().check_service_end(end, due, p.time());
     p.call(|machine| (machine.service, machine.holds_service_lock) = (None, false));

@@ -2,19 +2,66 @@
 
 use super::Process;
 use super::machine::{Guest, Machine, Task};
-use super::scenario::{FIRST, OtherConfig, SPARE};
+use super::scenario::{FIRST, OtherConfig, SPARE, Trace};
 use super::{pve, systemd};
 use anyhow::{Result, bail};
+use rbd_preflight::base::reading::{Failure, Reading};
+use rbd_preflight::facts::activity::{Activity, GuestOutline, NamedDrive, WebTask};
 use rbd_preflight::facts::boot::{
     ConfigLock, DiskSharer, GuestFacts, HaState, Starter, TaskFacts, TaskKind, Units,
 };
-use rbd_preflight::facts::claims::{Claims, DeviceMount, WrittenDisk};
-use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
-use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
+use rbd_preflight::facts::claims::{Claims, DeviceMount, PciDevice, WrittenDisk};
+use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger, PersonRequest};
+use rbd_preflight::flow::world::{Clock, FlowEvent, MountScan, NodeReader, World};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// What each guest calls its storage on Ceph.
+pub const STORAGE: &str = "ceph";
+/// The VMID of a guest that somebody creates.
+const NEW_GUEST: u32 = 900;
+
 impl Machine {
+    pub fn activity(&self, now: Duration) -> Activity {
+        let (mut terminals, mut web_tasks, mut guests) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for (vmid, guest) in (FIRST..).zip(&self.guests) {
+            let has_local_disk = guest.local_disk_given.is_some();
+            let mut spare = outline(&claims(vmid, guest, has_local_disk));
+            spare.starts_unattended = guest.is_spare_started_by_ha;
+            if guest.shared_since.is_some() {
+                spare
+                    .drives
+                    .push(NamedDrive { key: "scsi0".to_owned(), volume: Some(STORAGE.to_owned()) });
+            }
+            guests.insert(vmid + SPARE, Reading::Known(spare));
+            let own = outline(&claims(vmid, guest, true));
+            guests.insert(
+                vmid,
+                Reading::Known(GuestOutline { starts_unattended: guest.should_run, ..own }),
+            );
+        }
+        for &(begun, trace) in &self.traces {
+            match trace {
+                Trace::Terminal(time) if now < begun + time => terminals.push("pts/0".to_owned()),
+                Trace::Terminal(_) => {}
+                Trace::WebTask => {
+                    let (upid, user, node) = Default::default();
+                    web_tasks.push(WebTask { upid, user, node, begun });
+                }
+                Trace::NewGuest => {
+                    guests.insert(NEW_GUEST, Reading::Known(GuestOutline::default()));
+                }
+            }
+        }
+        let terminals = Reading::Known(terminals);
+        if self.scenario.no_etc_pve.contains(&now) {
+            let away = Failure::new("read /etc/pve", "it is empty");
+            let (web_tasks, guests) = (Reading::Unknown(away.clone()), Reading::Unknown(away));
+            return Activity { terminals, web_tasks, guests };
+        }
+        Activity { terminals, web_tasks: Reading::Known(web_tasks), guests: Reading::Known(guests) }
+    }
+
     pub fn task_facts(&self) -> Vec<TaskFacts> {
         let facts = |task: &Task| {
             let starter = task.has_worker.then_some(task.starter);
@@ -52,6 +99,9 @@ impl Machine {
             GuestFacts {
                 order: guest.plan.order,
                 is_on_ceph: guest.plan.pool.is_some(),
+                clusters: BTreeMap::from_iter(
+                    self.cluster(vmid).map(|cluster| (STORAGE.to_owned(), cluster.to_string())),
+                ),
                 starts_unattended: should_run,
                 should_run,
                 may_be_deferred: true,
@@ -65,8 +115,7 @@ impl Machine {
                 mapped: guest.is_mapped.then_some(0),
                 sharers: Vec::from_iter(is_shared.then_some(sharer)),
                 claims: claims(vmid, guest, true),
-                edited: None,
-                script_ended: guest.script_agreed,
+                unread: None,
             }
         };
         let mut all = BTreeMap::new();
@@ -81,10 +130,7 @@ impl Machine {
         all
     }
 
-    pub fn mounts(
-        &mut self,
-        devices: &BTreeMap<u32, Vec<&str>>,
-    ) -> BTreeMap<u32, Vec<DeviceMount>> {
+    pub fn mounts(&mut self, devices: &BTreeMap<u32, Vec<&str>>) -> MountScan {
         let mut mounts = BTreeMap::new();
         for &vmid in devices.keys() {
             if self.vmids().contains(&vmid) && self.guest(vmid).is_local_disk_mounted {
@@ -92,17 +138,32 @@ impl Machine {
                 mounts.insert(vmid, vec![DeviceMount { device, directory, guest: None }]);
             }
         }
-        mounts
+        Ok(mounts)
     }
 }
 
 /// Returns the claims of a guest, or of its spare guest.
 fn claims(vmid: u32, guest: &Guest, has_local_disk: bool) -> Claims {
-    let disk = WrittenDisk { name: format!("/dev/sd{vmid}"), ..WrittenDisk::default() };
+    let name = format!("/dev/sd{vmid}");
+    let disk = WrittenDisk { volume: name.clone(), name, ..WrittenDisk::default() };
     Claims {
         disks: Vec::from_iter(has_local_disk.then_some(disk)),
         script: guest.plan.script.map(|_| format!("{vmid}.sh")),
-        pci_devices: Vec::new(),
+        pci_devices: Vec::from_iter(
+            guest.plan.script.map(|_| PciDevice::at(&format!("{vmid}:00"))),
+        ),
+    }
+}
+
+fn outline(claims: &Claims) -> GuestOutline {
+    let drive = |disk: &WrittenDisk| NamedDrive {
+        key: "scsi1".to_owned(),
+        volume: Some(disk.volume.clone()),
+    };
+    GuestOutline {
+        drives: claims.disks.iter().map(drive).collect(),
+        pci_devices: claims.pci_devices.clone(),
+        ..GuestOutline::default()
     }
 }
 
@@ -110,7 +171,7 @@ fn spare_facts(vmid: u32, guest: &Guest) -> GuestFacts {
     GuestFacts {
         has_process: guest.does_spare_run,
         claims: claims(vmid, guest, guest.local_disk_given.is_some()),
-        edited: guest.local_disk_given,
+        starts_unattended: guest.is_spare_started_by_ha,
         ..GuestFacts::default()
     }
 }
@@ -122,6 +183,10 @@ impl NodeReader for Process<'_> {
 
     fn notes(&self) -> Result<BTreeMap<u32, HookNote>> {
         Ok(self.call(|machine| machine.notes.clone()))
+    }
+
+    fn request(&self) -> Result<Option<PersonRequest>> {
+        Ok(self.call(|machine| machine.request.clone()))
     }
 
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
@@ -141,7 +206,7 @@ impl NodeReader for Process<'_> {
         silent
     }
 
-    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> MountScan {
         self.call(|machine| machine.mounts(devices))
     }
 
@@ -176,6 +241,10 @@ impl World for Process<'_> {
             is_booting: machine.is_booting,
             has_bulk_start: machine.bulk_start_unit.is_some(),
         }))
+    }
+
+    fn activity(&self) -> Activity {
+        self.call(|machine| machine.activity(self.time()))
     }
 
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
@@ -248,7 +317,7 @@ impl World for Process<'_> {
     }
 
     fn report(&self, event: FlowEvent<'_>) {
-        self.call(|machine| machine.record_report(event));
+        self.call(|machine| machine.record_report(event, self.time()));
         trace!(self, "says {event:?}");
     }
 }

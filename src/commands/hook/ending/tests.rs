@@ -18,7 +18,7 @@ fn pre_start(root: &Root) -> Ending {
 fn exit_after(ending: &Ending, own_work: impl FnOnce() -> Result<Exit>) -> Exit {
     ending.run_pre_start(
         &PmxcfsWait::outside_start(&ending.root, ending.vmid),
-        || None::<()>,
+        || ControlFlow::Continue(None::<()>),
         |_| own_work(),
     )
 }

@@ -70,10 +70,12 @@ pub fn why_not_written(survey: &Survey, disk: &DiskFacts) -> Option<Excuse> {
     (is_backup && disk.disk.role != Role::Tpm).then_some(Excuse::Backup)
 }
 
-/// Whether `shared_disks` applies to the disk. An image with `exclusive-lock` is not meant for
-/// several writers.
+/// Whether `shared_disks` admits other clients to the disk's image. One with `exclusive-lock` is
+/// not meant for several writers, and neither is the ext4 of a container's volume.
 pub fn is_shared_on_purpose(settings: &GuestSettings, disk: &DiskFacts) -> bool {
-    settings.shared_disks.contains(&disk.disk.key) && lacks_exclusive_lock(disk)
+    settings.shared_disks.contains(&disk.disk.key)
+        && disk.disk.role != Role::Mountpoint
+        && lacks_exclusive_lock(disk)
 }
 
 /// Says why `shared_disks` does not apply to a disk that it lists, in the gravest finding that

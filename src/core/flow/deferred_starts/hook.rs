@@ -4,18 +4,21 @@
 //! and has Proxmox VE start the guest once its disks are ready. A start at boot is only deferred if
 //! that is sure to happen. In any doubt it becomes an [`ordinary_start`], in which the hook itself
 //! waits for Ceph. A guest whose own hookscript has run may get no second chance, so its start is
-//! left to Proxmox VE if it only lacks Ceph.
+//! left to Proxmox VE if it only lacks Ceph. If an earlier guest has shown that, the start is
+//! deferred before the script runs ([`defer_before_script`]).
 //!
 //! The service keeps the guests that wait in its *ledger*. An *episode* is one request to start a
 //! guest, known by the time at which it began. An *objection* is a reason not to start the guest
 //! automatically, for example that somebody has stopped it. A usual boot has none.
 
+use crate::base::reading::Reading;
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::{PMXCFS_WAIT, Patience, SERVICE_RESTART};
 use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, HookNote};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::flow::world::{FlowEvent, NodeReader, World};
 use anyhow::Result;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(200);
@@ -36,6 +39,8 @@ pub struct StartAttempt {
 /// The result of checking and repairing the guest's disks.
 pub struct DiskCheck<R> {
     pub disks: DiskState,
+    /// The storages of the disks that are not ready.
+    pub late_storages: BTreeSet<String>,
     /// Whether the start only lacks Ceph, and Proxmox VE may wait for that without the hook
     /// ([`crate::plan::assessment::GuestReport::may_leave_wait_to_pve`]).
     pub may_leave_wait_to_pve: bool,
@@ -55,12 +60,24 @@ pub enum HookAnswer<R> {
     ServiceStopped,
 }
 
-/// A guest's place in the order of the starts at boot.
-enum StartOrder {
-    /// No deferred guest is known to come first.
-    Next,
-    /// The start of the guest `first` was deferred for this reason, and this guest comes after it.
-    Behind { first: u32, reason: String },
+/// The deferred guests that come before a guest in the order of the starts at boot.
+struct GuestsAhead {
+    node: NodeReading,
+    /// There is at least one, and each has a note.
+    vmids: Vec<u32>,
+}
+
+impl GuestsAhead {
+    /// Whether they were deferred for each Ceph cluster that this guest needs.
+    fn wait_for_clusters_of(&self, vmid: u32) -> bool {
+        let mut late = BTreeSet::new();
+        for other in &self.vmids {
+            let clusters = &self.node.guests[other].clusters;
+            late.extend(self.node.notes[other].storages.iter().filter_map(|it| clusters.get(it)));
+        }
+        let Some(guest) = self.node.guests.get(&vmid) else { return false };
+        !guest.clusters.is_empty() && guest.clusters.values().all(|it| late.contains(it))
+    }
 }
 
 /// What came of writing a note.
@@ -92,6 +109,27 @@ pub fn decide_start<R>(
     }
 }
 
+/// Defers a start at boot before the guest's own hookscript has run, if earlier guests are waiting
+/// for its Ceph already. Returns why, or `None` if the start goes on, beginning with the script.
+///
+/// The script of the first guest on a cluster always runs, because it may open the way there.
+pub fn defer_before_script(world: &impl World, vmid: u32) -> Option<String> {
+    let ahead = read_guests_ahead(world, vmid)?;
+    if !ahead.wait_for_clusters_of(vmid) {
+        return None;
+    }
+    defer_behind(world, vmid, &ahead, HookNote { is_before_script: true, ..HookNote::default() })
+}
+
+/// Has the service repeat a start at boot that the hook has refused for now. Returns whether it
+/// will.
+pub fn repeat_later(world: &impl World, vmid: u32, reason: &str) -> bool {
+    let is_served = wait_for_service(world)
+        && read_node(world)
+            .is_ok_and(|node| !node.ledger.is_past_boot && node.objection(vmid).is_none());
+    is_served && write_note(world, vmid, note_about(reason)) == NoteOutcome::Written
+}
+
 /// Waits for the disks until the hook's deadline, and leaves no note. The caller then goes by the
 /// last check ([`crate::diagnose::start_verdict::StartVerdict::exit_of_hook`]). If Ceph is merely
 /// still late, that refuses only a person's start, and lets Proxmox VE try any other.
@@ -111,8 +149,11 @@ fn start_at_boot<R>(
     check: &mut impl FnMut(Patience) -> DiskCheck<R>,
 ) -> HookAnswer<R> {
     let StartAttempt { vmid, has_script_run, .. } = attempt;
-    if !has_script_run && let StartOrder::Behind { first, reason } = read_start_order(world, vmid) {
-        return defer_behind(world, vmid, first, &reason, check);
+    if !has_script_run && let Some(ahead) = read_guests_ahead(world, vmid) {
+        return match defer_behind(world, vmid, &ahead, HookNote::default()) {
+            Some(reason) => HookAnswer::Deferred(reason),
+            None => ordinary_start(check),
+        };
     }
     let mut last = check(Patience::Brief);
     let Some(mut reason) = last.disks.reason().map(str::to_owned) else {
@@ -134,7 +175,8 @@ fn start_at_boot<R>(
             return answer;
         }
     }
-    match write_note(world, vmid, BOOT_EPISODE, &reason) {
+    let note = HookNote { storages: last.late_storages, ..note_about(&reason) };
+    match write_note(world, vmid, note) {
         NoteOutcome::Written => HookAnswer::Deferred(reason),
         NoteOutcome::Failed => ordinary_start(check),
     }
@@ -176,24 +218,22 @@ fn answer_unless_deferrable<R>(
     Some(answer_objection(world, vmid, objection, reason, check))
 }
 
-/// Defers a start at boot without a check of its disks, so that it stays behind the guest `first`.
-fn defer_behind<R>(
+/// Defers a start at boot without a check of its disks, so that it stays behind the guests ahead.
+/// Returns why, or `None` if the service would not make that start.
+fn defer_behind(
     world: &impl World,
     vmid: u32,
-    first: u32,
-    reason: &str,
-    check: &mut impl FnMut(Patience) -> DiskCheck<R>,
-) -> HookAnswer<R> {
-    if !wait_for_service(world) {
-        return ordinary_start(check);
-    }
+    ahead: &GuestsAhead,
+    note: HookNote,
+) -> Option<String> {
+    let first = *ahead.vmids.first()?;
     // The note repeats the first guest's reason, since that is what all of them wait for.
-    match write_note(world, vmid, BOOT_EPISODE, reason) {
-        NoteOutcome::Written => {
-            HookAnswer::Deferred(format!("guest {first} comes first, and had to wait ({reason})"))
-        }
-        NoteOutcome::Failed => ordinary_start(check),
+    let reason = &ahead.node.notes[&first].reason;
+    let note = HookNote { reason: reason.clone(), ..note };
+    if !wait_for_service(world) || write_note(world, vmid, note) == NoteOutcome::Failed {
+        return None;
     }
+    Some(format!("guest {first} comes first, and had to wait ({reason})"))
 }
 
 /// Handles a start at boot whose disks are not ready, and which the service would not make later.
@@ -216,7 +256,7 @@ fn answer_objection<R>(
                 return ordinary_start(check);
             }
             // By this note, the service finds the same objection and notifies root.
-            if write_note(world, vmid, BOOT_EPISODE, reason) == NoteOutcome::Failed {
+            if write_note(world, vmid, note_about(reason)) == NoteOutcome::Failed {
                 return ordinary_start(check);
             }
             if full.may_leave_wait_to_pve && may_start_unchecked(world, vmid) {
@@ -236,28 +276,20 @@ fn may_start_unchecked(world: &impl World, vmid: u32) -> bool {
     is_wanted && node.are_disks_idle(vmid)
 }
 
-/// Finds out whether a guest has to wait for one whose start was deferred. It does not if the node
+/// Returns the deferred guests that a guest has to wait for, if any. It waits for none if the node
 /// cannot be read, or if the service would not start it afterwards.
-fn read_start_order(world: &impl World, vmid: u32) -> StartOrder {
+fn read_guests_ahead(world: &impl World, vmid: u32) -> Option<GuestsAhead> {
     // A boot with a healthy Ceph reads nothing but the notes.
-    let Ok(notes) = world.node().notes() else {
-        return StartOrder::Next;
-    };
-    if notes.is_empty() {
-        return StartOrder::Next;
+    if world.node().notes().ok()?.is_empty() {
+        return None;
     }
-    let Ok(node) = read_node(world) else {
-        return StartOrder::Next;
-    };
+    let node = read_node(world).ok()?;
     if node.ledger.is_past_boot || node.objection(vmid).is_some() {
-        return StartOrder::Next;
+        return None;
     }
-    for (&other, note) in &node.notes {
-        if other != vmid && holds_up_later_guests(&node, other) {
-            return StartOrder::Behind { first: other, reason: note.reason.clone() };
-        }
-    }
-    StartOrder::Next
+    let mut vmids = Vec::from_iter(node.notes.keys().copied());
+    vmids.retain(|&other| other != vmid && holds_up_later_guests(&node, other));
+    if vmids.is_empty() { None } else { Some(GuestsAhead { node, vmids }) }
 }
 
 /// Whether a guest that has a note is still ahead of the guests that have not had their turn.
@@ -290,9 +322,13 @@ fn start_by_service<R>(
     if let Confirmation::Refused(answer) = confirm_start(world, vmid) {
         return answer;
     }
-    let DiskCheck { disks, report, .. } = check(Patience::OneCheck);
-    if let DiskState::Away(reason) | DiskState::InUse(reason) = disks {
-        return defer_again(world, vmid, reason);
+    let DiskCheck { disks, late_storages, report, .. } = check(Patience::OneCheck);
+    if let Some(reason) = disks.reason() {
+        return defer_again(
+            world,
+            vmid,
+            HookNote { storages: late_storages, ..note_about(reason) },
+        );
     }
     match confirm_start(world, vmid) {
         Confirmation::StillWanted => HookAnswer::ByDisks(report),
@@ -305,27 +341,38 @@ fn start_by_service<R>(
 fn confirm_start<R>(world: &impl World, vmid: u32) -> Confirmation<R> {
     if !wait_for_service(world) {
         // If the service is started again, the note keeps it from counting this attempt.
-        write_note(world, vmid, BOOT_EPISODE, "");
+        write_note(world, vmid, note_about(""));
         return Confirmation::Refused(HookAnswer::ServiceStopped);
     }
-    let mut node = match read_node(world) {
-        Ok(node) => node,
+    match read_obstacle(world, vmid) {
+        Ok(None) => Confirmation::StillWanted,
+        Ok(Some(reason)) => Confirmation::Refused(HookAnswer::CalledOff(reason)),
         Err(error) => {
             let reason = format!("cannot tell whether it is still wanted: {error}");
-            return Confirmation::Refused(defer_again(world, vmid, reason));
+            Confirmation::Refused(defer_again(world, vmid, note_about(&reason)))
         }
-    };
+    }
+}
+
+/// Returns the objection to the guest's start, or else what has its place.
+fn read_obstacle(world: &impl World, vmid: u32) -> Result<Option<CloseReason>> {
+    let mut node = read_node(world)?;
     node.read_mounts(world.node(), &[vmid]);
-    match node.objection(vmid).or(node.occupant(vmid)) {
-        Some(reason) => Confirmation::Refused(HookAnswer::CalledOff(reason)),
-        None => Confirmation::StillWanted,
+    if let Some(objection) = node.objection(vmid) {
+        return Ok(Some(objection));
+    }
+    match node.occupants(&[vmid]).remove(&vmid) {
+        Some(Reading::Known(occupant)) => Ok(occupant),
+        Some(Reading::Unknown(failure)) => Err(failure.into()),
+        None => Ok(None),
     }
 }
 
 /// Defers a start that the service has asked for, even if the note cannot be written. The service
 /// has the guest in its ledger already, so a missing note only costs one of the guest's attempts.
-fn defer_again<R>(world: &impl World, vmid: u32, reason: String) -> HookAnswer<R> {
-    write_note(world, vmid, BOOT_EPISODE, &reason);
+fn defer_again<R>(world: &impl World, vmid: u32, note: HookNote) -> HookAnswer<R> {
+    let reason = note.reason.clone();
+    write_note(world, vmid, note);
     HookAnswer::Deferred(reason)
 }
 
@@ -352,11 +399,12 @@ fn open_ha_episode(world: &impl World, vmid: u32, reason: &str) {
         return;
     }
     let Some(start) = node.last_start(vmid) else { return };
-    if write_note(world, vmid, start.begun, reason) == NoteOutcome::Failed {
+    let note = HookNote { episode: start.begun, ..note_about(reason) };
+    if write_note(world, vmid, note) == NoteOutcome::Failed {
         return;
     }
     // An open ledger means that the service is running, is about to, or was stopped on purpose.
-    if node.ledger.is_open {
+    if node.ledger.is_open || node.waits_for_person(vmid) {
         return;
     }
     if let Err(error) = world.start_service() {
@@ -364,10 +412,14 @@ fn open_ha_episode(world: &impl World, vmid: u32, reason: &str) {
     }
 }
 
-/// Tells the service that the hook has found the guest unable to start.
-fn write_note(world: &impl World, vmid: u32, episode: Duration, reason: &str) -> NoteOutcome {
-    let note = HookNote { episode, at: world.now(), reason: reason.to_owned() };
-    match world.write_note(vmid, &note) {
+/// Returns the note of a start that is deferred for this reason.
+fn note_about(reason: &str) -> HookNote {
+    HookNote { episode: BOOT_EPISODE, reason: reason.to_owned(), ..HookNote::default() }
+}
+
+/// Tells the service that the hook has found the guest unable to start just now.
+fn write_note(world: &impl World, vmid: u32, note: HookNote) -> NoteOutcome {
+    match world.write_note(vmid, &HookNote { at: world.now(), ..note }) {
         Ok(()) => NoteOutcome::Written,
         Err(error) => {
             world.report(FlowEvent::Error(&error));

@@ -1,10 +1,11 @@
-//! The state of deferred starts: the hook's notes and the service's ledger. All times are since
-//! boot.
+//! The state of deferred starts: the hook's notes, a person's request and the service's ledger.
+//! All times are since boot.
 
 use crate::facts::boot::Starter;
 use crate::facts::claims::DeviceMount;
+use crate::flow::deferred_starts::attendance::{Attendance, PersonSign};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The hook has found that a guest has to wait. Only the hook writes notes.
@@ -15,6 +16,20 @@ pub struct HookNote {
     /// When the hook wrote it.
     pub at: Duration,
     pub reason: String,
+    /// The storages whose disks the hook has found not to be ready.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub storages: BTreeSet<String>,
+    /// Whether the guest has its own hookscript, which this start has not run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_before_script: bool,
+}
+
+/// A person has asked for these guests with `start --all --onboot`. Only that command writes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PersonRequest {
+    /// When the command read the node.
+    pub at: Duration,
+    pub vmids: Vec<u32>,
 }
 
 /// What the service knows. Only the service writes it.
@@ -40,6 +55,11 @@ pub struct Ledger {
     /// The mounts of each guest's devices from before it began to wait, such as those of fstab.
     #[serde(default)]
     pub earlier_mounts: BTreeMap<u32, Vec<DeviceMount>>,
+    #[serde(default)]
+    pub attendance: Attendance,
+    /// The time of the last [`PersonRequest`] whose episodes have been opened.
+    #[serde(default)]
+    pub last_request: Option<Duration>,
 }
 
 impl Ledger {
@@ -47,10 +67,32 @@ impl Ledger {
         self.bulk_starts.iter().find(|(at, _)| *at == begun).map(|(_, starter)| *starter)
     }
 
-    /// Opens a new episode for the guests that a person has asked for at that time.
-    pub fn open_episodes(&mut self, vmids: &[u32], at: Duration) {
-        let entry = LedgerEntry { by_person: true, ..LedgerEntry::waiting(at, String::new()) };
-        self.entries.extend(vmids.iter().map(|vmid| (*vmid, entry.clone())));
+    /// Opens a new episode for each guest that a person has asked for, but only once.
+    pub fn open_episodes(&mut self, request: &PersonRequest) {
+        if self.has_seen(request) {
+            return;
+        }
+        self.last_request = Some(request.at);
+        let waiting = LedgerEntry::waiting(request.at, String::new());
+        let entry = LedgerEntry { by_person: true, ..waiting };
+        self.entries.extend(request.vmids.iter().map(|vmid| (*vmid, entry.clone())));
+    }
+
+    fn has_seen(&self, request: &PersonRequest) -> bool {
+        self.last_request >= Some(request.at)
+    }
+
+    /// Returns what has come of each guest of a request, or `None` while any of them still waits.
+    pub fn outcomes(&self, request: &PersonRequest) -> Option<Vec<(u32, CloseReason)>> {
+        if !self.has_seen(request) {
+            return None;
+        }
+        let mut outcomes = Vec::new();
+        for (&vmid, entry) in self.entries.iter().filter(|it| request.vmids.contains(it.0)) {
+            let EntryState::Closed { close_reason, .. } = &entry.state else { return None };
+            outcomes.push((vmid, close_reason.clone()));
+        }
+        Some(outcomes)
     }
 }
 
@@ -60,7 +102,7 @@ pub struct LedgerEntry {
     /// When the episode began: at boot, with `start --all --onboot`, or with an HA start whose
     /// disks were unavailable. Earlier user actions do not count as objections.
     pub episode: Duration,
-    /// Whether a person opened the episode, so that the guest does not wait for its turn.
+    /// Whether a person has asked for the start, so that it is never left to one.
     pub by_person: bool,
     pub state: EntryState,
 }
@@ -84,14 +126,32 @@ pub struct WaitingGuest {
     pub asked: Option<Duration>,
     /// How many tries have failed for another reason than Ceph.
     pub failures: u32,
+    #[serde(default)]
+    pub delay: StartDelay,
+}
+
+/// For how long a guest has been held up, counted from its first deferral or failed start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StartDelay {
+    /// The service has not counted yet.
+    #[default]
+    Uncounted,
+    /// The delay becomes long if the guest is held up at this time or later.
+    ShortUntil(Duration),
+    /// The guest starts only if nobody has stepped in.
+    Long,
 }
 
 impl LedgerEntry {
     pub fn waiting(episode: Duration, reason: String) -> Self {
-        let disks = DiskState::Away(reason);
-        let state =
-            EntryState::Waiting(WaitingGuest { disks, since: episode, asked: None, failures: 0 });
-        Self { episode, by_person: false, state }
+        let waiting = WaitingGuest {
+            disks: DiskState::Away(reason),
+            since: episode,
+            asked: None,
+            failures: 0,
+            delay: StartDelay::Uncounted,
+        };
+        Self { episode, by_person: false, state: EntryState::Waiting(waiting) }
     }
 }
 
@@ -142,8 +202,10 @@ pub enum CloseReason {
         device: String,
         directory: Option<String>,
     },
-    /// Somebody has started this other guest, which its own hookscript might shut down.
+    /// This other guest has one of its PCI devices, and its own hookscript might shut that down.
     Rival(u32),
+    /// It was held up for long, and somebody has stepped in.
+    LeftToPerson(PersonSign),
     InUse,
     /// Its last try failed, with this error of Proxmox VE.
     Failed(Option<String>),
@@ -156,5 +218,11 @@ impl CloseReason {
     pub fn needs_attention(&self) -> bool {
         use CloseReason::{Gone, GuestStopped, HasRun, StartStopped, Unwanted};
         !matches!(self, HasRun | Gone | Unwanted | GuestStopped | StartStopped)
+    }
+
+    /// Whether something else has the guest's place, so that its start might do harm.
+    pub fn is_refusal(&self) -> bool {
+        use CloseReason::{InUse, Mapped, Mounted, Rival, SharesDisk};
+        matches!(self, SharesDisk(_) | Mapped(_) | Mounted { .. } | Rival(_) | InUse)
     }
 }

@@ -3,11 +3,10 @@
 use crate::facts::boot::{
     ConfigLock, GuestFacts, HaState, Starter, TaskFacts, TaskKind, TaskStatus,
 };
-use crate::facts::claims::DeviceMount;
 use crate::flow::deferred_starts::ledger::{
-    CloseReason, EntryState, HookNote, Ledger, LedgerEntry, WaitingGuest,
+    CloseReason, EntryState, HookNote, Ledger, LedgerEntry, PersonRequest, WaitingGuest,
 };
-use crate::flow::world::{BootStatus, NodeReader};
+use crate::flow::world::{BootStatus, MountScan, NodeReader};
 use crate::settings::{GuestSettings, Mode};
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,13 +34,13 @@ pub struct NodeReading {
     pub tasks: Vec<TaskFacts>,
     pub notes: BTreeMap<u32, HookNote>,
     pub guests: BTreeMap<u32, GuestFacts>,
-    /// The service's ledger, with the notes and bulk starts that it has not seen yet.
+    /// The service's ledger, with the request, notes and bulk starts that it has not seen yet.
     pub ledger: Ledger,
     /// The VMs whose failed start has left a QEMU that does not answer. Only
     /// [`NodeReading::read_with_qemus`] looks for them.
     pub silent: BTreeSet<u32>,
     /// The mounts of the devices of those guests for which [`NodeReading::read_mounts`] has looked.
-    pub mounts: BTreeMap<u32, Vec<DeviceMount>>,
+    pub mounts: MountScan,
 }
 
 impl NodeReading {
@@ -52,15 +51,43 @@ impl NodeReading {
         let tasks = reader.tasks();
         let notes = reader.notes()?;
         let guests = reader.guests()?;
-        for (vmid, note) in &notes {
-            if ledger.entries.get(vmid).is_none_or(|entry| entry.episode < note.episode) {
-                ledger
-                    .entries
-                    .insert(*vmid, LedgerEntry::waiting(note.episode, note.reason.clone()));
-            }
+        if let Some(request) = reader.request()? {
+            ledger.open_episodes(&request);
         }
         record_bulk_starts(&mut ledger, &tasks);
-        Ok(Self { tasks, notes, guests, ledger, silent: BTreeSet::new(), mounts: BTreeMap::new() })
+        let (silent, mounts) = (BTreeSet::new(), Ok(BTreeMap::new()));
+        let mut node = Self { tasks, notes, guests, ledger, silent, mounts };
+        for (&vmid, note) in &node.notes {
+            if let Some(entry) = node.entry_opened_by(vmid, note) {
+                node.ledger.entries.insert(vmid, entry);
+            }
+        }
+        Ok(node)
+    }
+
+    /// Returns the guest's new entry, if the note opens an episode.
+    fn entry_opened_by(&self, vmid: u32, note: &HookNote) -> Option<LedgerEntry> {
+        let earlier = self.ledger.entries.get(&vmid);
+        if earlier.is_some_and(|it| it.episode >= note.episode) || self.waits_for_person(vmid) {
+            return None;
+        }
+        let mut entry = LedgerEntry::waiting(note.episode, note.reason.clone());
+        // Each of HA's tries has an episode of its own, but they are all in the same outage.
+        if let Some(LedgerEntry { state: EntryState::Waiting(before), by_person, .. }) = earlier
+            && let EntryState::Waiting(waiting) = &mut entry.state
+            && !self.has_started(vmid)
+        {
+            waiting.delay = before.delay;
+            entry.by_person = *by_person;
+        }
+        Some(entry)
+    }
+
+    /// Whether the service has left the guest to a person, and it has not been started since.
+    pub fn waits_for_person(&self, vmid: u32) -> bool {
+        let state = self.ledger.entries.get(&vmid).map(|entry| &entry.state);
+        matches!(state, Some(EntryState::Closed { close_reason: CloseReason::LeftToPerson(_), .. }))
+            && !self.has_started(vmid)
     }
 
     /// Also asks each QEMU that a failed start has left behind. A hook does not do this, because a
@@ -124,8 +151,7 @@ impl NodeReading {
                 return Some(objection);
             }
         }
-        let is_by_person = entry.is_some_and(|entry| entry.by_person);
-        let is_wanted = guest.should_run && (guest.may_be_deferred || is_by_person);
+        let is_wanted = guest.should_run && (guest.may_be_deferred || self.is_by_person(vmid));
         if !is_wanted {
             return Some(CloseReason::Unwanted);
         }
@@ -135,9 +161,12 @@ impl NodeReading {
                 return Some(CloseReason::SharesDisk(sharer.vmid));
             }
         }
-        self.taker_of_disk(vmid)
-            .map(CloseReason::SharesDisk)
-            .or(guest.mapped.map(CloseReason::Mapped))
+        guest.mapped.map(CloseReason::Mapped)
+    }
+
+    /// Whether a person has asked for the guest's start.
+    pub fn is_by_person(&self, vmid: u32) -> bool {
+        self.ledger.entries.get(&vmid).is_some_and(|entry| entry.by_person)
     }
 
     /// Returns the objection, if any, that follows from a task in the guest's episode.
@@ -179,6 +208,12 @@ impl NodeReading {
             }
             _ => None,
         })
+    }
+
+    /// The guest's first start in its episode.
+    pub fn first_start(&self, vmid: u32) -> Option<&TaskFacts> {
+        let episode = self.episode(vmid);
+        self.tasks.iter().find(|task| task.kind == TaskKind::Start(vmid) && task.begun >= episode)
     }
 
     /// The guest's last start in its episode.
@@ -251,33 +286,39 @@ impl NodeReading {
         reader: &impl NodeReader,
         now: Duration,
     ) -> Vec<(u32, Option<CloseReason>)> {
+        let is_boot_at_work = self.is_bulk_start_running(Starter::Boot)
+            || (reader.service_runs() && self.is_start_all_to_come());
         let mut vmids = Vec::new();
-        let mut rivals = BTreeMap::new();
         for (&vmid, guest) in &self.guests {
-            if !self.is_startable(vmid, guest) {
-                continue;
-            }
-            vmids.push(vmid);
-            // The new episode must not hide a rival that was started while the guest was waiting.
-            if self.ledger.entries.contains_key(&vmid) && !self.has_started(vmid) {
-                rivals.extend(self.rival(vmid).map(|rival| (vmid, CloseReason::Rival(rival))));
+            if self.is_startable(vmid, guest, is_boot_at_work) {
+                vmids.push(vmid);
             }
         }
-        self.ledger.open_episodes(&vmids, now);
+        self.ledger.open_episodes(&PersonRequest { at: now, vmids: vmids.clone() });
         self.read_mounts(reader, &vmids);
         let mut startable = Vec::new();
-        for vmid in vmids {
-            let reason = self.objection(vmid).or(self.occupant(vmid)).or(rivals.remove(&vmid));
-            startable.push((vmid, reason));
+        for (vmid, occupant) in self.occupants(&vmids) {
+            // What cannot be read now is read again before the start.
+            let occupant = occupant.known().cloned().flatten();
+            startable.push((vmid, self.objection(vmid).or(occupant)));
         }
         startable
     }
 
+    fn is_start_all_to_come(&self) -> bool {
+        !self.ledger.is_start_all_over && self.bulk_start(Starter::Boot).is_none()
+    }
+
     /// Whether the guest should run but is down, and neither the boot nor HA is going to start it.
-    fn is_startable(&self, vmid: u32, guest: &GuestFacts) -> bool {
+    /// A guest that waits for the service or for a person counts even while they are still trying.
+    fn is_startable(&self, vmid: u32, guest: &GuestFacts, is_boot_at_work: bool) -> bool {
+        let is_waiting = self.ledger.entries.contains_key(&vmid) && self.objection(vmid).is_none();
+        if is_waiting || self.waits_for_person(vmid) {
+            return guest.should_run && !self.runs(vmid);
+        }
         let has_had_turn = match guest.ha {
             Some(state) => state == HaState::GaveUp,
-            None => !self.is_bulk_start_running(Starter::Boot) || self.last_start(vmid).is_some(),
+            None => !is_boot_at_work || self.last_start(vmid).is_some(),
         };
         let is_down = !guest.has_process || self.silent.contains(&vmid);
         guest.should_run && has_had_turn && is_down && !self.is_held_by_task(vmid)
@@ -289,6 +330,7 @@ impl NodeReading {
         for (vmid, waiting) in self.waiting() {
             if service_runs && !self.runs(vmid) {
                 status.waiting.insert(vmid, waiting.disks.clone());
+                status.is_any_unattended |= !self.is_by_person(vmid);
             }
         }
         for (&vmid, guest) in self.guests.iter().filter(|(_, guest)| guest.should_run) {
@@ -306,18 +348,29 @@ impl NodeReading {
             if self.silent.contains(&vmid) {
                 status.silent.insert(vmid);
             }
+            if self.has_unrun_script(vmid) {
+                status.unrun_scripts.insert(vmid);
+            }
         }
         status
     }
 
+    /// Whether the guest's last start was deferred before its own hookscript could run.
+    fn has_unrun_script(&self, vmid: u32) -> bool {
+        let Some(note) = self.notes.get(&vmid) else { return false };
+        let is_later_start =
+            |it: &TaskFacts| it.kind == TaskKind::Start(vmid) && it.begun > note.at;
+        note.is_before_script && !self.tasks.iter().any(is_later_start)
+    }
+
     /// Whether a guest that neither runs nor waits was due to start, has not run, and is not about
-    /// to be started by Proxmox VE or HA.
+    /// to be started by Proxmox VE or HA. One that waits for a person counts until it runs.
     fn stays_down(&self, vmid: u32, guest: &GuestFacts) -> bool {
         let was_due = self.is_accounted_for(vmid, guest) || self.last_start(vmid).is_some();
         let has_run =
             self.has_started(vmid) || self.own_objection(vmid, guest) == Some(CloseReason::HasRun);
         let is_to_come = self.is_starting(vmid) || guest.ha == Some(HaState::Active);
-        was_due && !has_run && !is_to_come
+        (was_due && !has_run && !is_to_come) || self.waits_for_person(vmid)
     }
 
     /// Returns the objection to a guest if that is why it is down. A start that has failed without

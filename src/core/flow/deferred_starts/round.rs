@@ -1,9 +1,10 @@
 //! One round of the deferred start service: updates each guest's ledger entry and picks the guests
 //! to start now. No I/O.
 
+use crate::base::reading::{Failure, Reading};
 use crate::facts::boot::{GuestFacts, HaState, Starter, TaskFacts, TaskStatus, Units};
 use crate::flow::deferred_starts::ledger::{
-    CloseReason, DiskState, EntryState, LedgerEntry, WaitingGuest,
+    CloseReason, DiskState, EntryState, LedgerEntry, StartDelay, WaitingGuest,
 };
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use std::collections::BTreeMap;
@@ -18,6 +19,9 @@ const ALIVE_AFTER: u32 = 5;
 /// How long a ready guest waits for one earlier in the startup order. The limit keeps one dead pool
 /// from blocking the guests on other pools.
 const STARTUP_ORDER_WAIT: Duration = Duration::from_secs(20);
+/// A guest that is still held up after this time is left to a person who has stepped in. Proxmox VE
+/// itself waits as long for one krbd disk, so it may start a guest that late too.
+const SHORT_DELAY: Duration = Duration::from_mins(5);
 
 /// The inputs of a decision, in the order in which they are read.
 pub struct Round {
@@ -40,6 +44,8 @@ pub struct ServiceFacts {
     pub watcher_grace: Duration,
     pub was_ceph_late: bool,
     pub is_time_over: bool,
+    /// Why its look after the check may have missed a sign of a person.
+    pub unread_sign: Option<Failure>,
 }
 
 pub struct RoundDecision {
@@ -47,6 +53,8 @@ pub struct RoundDecision {
     pub node: NodeReading,
     /// The tries that have failed and will be repeated, with Proxmox VE's error.
     pub failed: Vec<(u32, Option<String>)>,
+    /// The ready guests that are not started, because this could not be read.
+    pub doubts: BTreeMap<u32, Failure>,
     pub start: Vec<u32>,
     pub hand_back: Vec<u32>,
     pub is_last: bool,
@@ -89,12 +97,14 @@ impl Round {
             let state = self.advance(vmid, waiting, &mut failed);
             self.node.ledger.entries.insert(vmid, LedgerEntry { state, ..entry });
         }
-        self.give_up_displaced_guests();
-        let start = if self.is_bulk_start_running() { Vec::new() } else { self.due_in_order() };
-        let hand_back = self.due_for_ha();
+        self.leave_late_guests_to_person();
+        let doubts = self.take_last_look();
+        let start =
+            if self.is_bulk_start_running() { Vec::new() } else { self.due_in_order(&doubts) };
+        let hand_back = self.due_for_ha(&doubts);
         self.record_requests(&start, &hand_back);
         let is_last = self.service.is_time_over || self.is_all_done();
-        RoundDecision { node: self.node, failed, start, hand_back, is_last }
+        RoundDecision { node: self.node, failed, doubts, start, hand_back, is_last }
     }
 
     /// Adds the guests whose start failed without a note from the hook. Proxmox VE maps container
@@ -195,19 +205,101 @@ impl Round {
         EntryState::Waiting(waiting)
     }
 
-    /// Gives up the guests that the service could start now, but whose place is taken.
-    fn give_up_displaced_guests(&mut self) {
-        let mut displaced = BTreeMap::new();
+    /// Counts each guest's delay, and gives the guest up if that is long and somebody has stepped
+    /// in.
+    fn leave_late_guests_to_person(&mut self) {
+        let mut states = BTreeMap::new();
+        for (vmid, waiting) in self.node.waiting() {
+            if self.node.is_by_person(vmid) {
+                continue;
+            }
+            let delay = self.count_delay(vmid, waiting);
+            let state = if delay == StartDelay::Long
+                && let Some(sign) = &self.node.ledger.attendance.sign
+                && !self.may_be_coming_up(vmid, waiting)
+            {
+                closed(CloseReason::LeftToPerson(sign.clone()))
+            } else {
+                EntryState::Waiting(WaitingGuest { delay, ..waiting.clone() })
+            };
+            states.insert(vmid, state);
+        }
+        self.set_states(states);
+    }
+
+    fn count_delay(&self, vmid: u32, waiting: &WaitingGuest) -> StartDelay {
+        let short_until = match waiting.delay {
+            StartDelay::Uncounted => {
+                self.node.first_start(vmid).map_or(self.now, |task| task.begun) + SHORT_DELAY
+            }
+            StartDelay::ShortUntil(time) => time,
+            StartDelay::Long => return StartDelay::Long,
+        };
+        if self.now >= short_until && self.is_held_up(vmid, waiting) {
+            StartDelay::Long
+        } else {
+            StartDelay::ShortUntil(short_until)
+        }
+    }
+
+    /// Whether the guest has waited for more than its turn since the last round. That round may be
+    /// long ago, for example if the node has had no quorum.
+    fn is_held_up(&self, vmid: u32, waiting: &WaitingGuest) -> bool {
+        let last_state = self.before.ledger.entries.get(&vmid).map(|entry| &entry.state);
+        let was_ready =
+            matches!(last_state, Some(EntryState::Waiting(it)) if it.disks == DiskState::Ready);
+        if !was_ready || waiting.disks != DiskState::Ready {
+            return true;
+        }
+        match waiting.asked {
+            Some(_) => self.node.silent.contains(&vmid),
+            None => !self.is_ready(vmid, waiting),
+        }
+    }
+
+    /// Whether a start is under way that the service has asked for, or that Ceph no longer holds
+    /// up. Its end shows whether there is anything to give up.
+    fn may_be_coming_up(&self, vmid: u32, waiting: &WaitingGuest) -> bool {
+        let is_starting = waiting.disks == DiskState::Ready && self.node.is_starting(vmid);
+        waiting.asked.is_some() || is_starting || self.node.runs(vmid)
+    }
+
+    /// Gives up the guests that the service could start now, but whose place is taken. Returns
+    /// those for which that cannot be ruled out.
+    fn take_last_look(&mut self) -> BTreeMap<u32, Failure> {
+        let mut ready = Vec::new();
+        let mut doubts = BTreeMap::new();
         for (vmid, waiting) in self.node.waiting() {
             let is_up_to_service = matches!(self.ha(vmid), None | Some(HaState::GaveUp));
-            if is_up_to_service && self.is_ready(vmid, waiting) {
-                displaced.extend(self.node.occupant(vmid).map(|occupant| (vmid, occupant)));
+            if !is_up_to_service || !self.is_ready(vmid, waiting) {
+                continue;
+            }
+            match &self.service.unread_sign {
+                Some(failure) if waiting.delay == StartDelay::Long => {
+                    doubts.insert(vmid, failure.clone());
+                }
+                _ => ready.push(vmid),
             }
         }
-        for (vmid, entry) in &mut self.node.ledger.entries {
-            if let Some(occupant) = displaced.remove(vmid) {
-                entry.state = closed(occupant);
+        let mut displaced = BTreeMap::new();
+        for (vmid, occupant) in self.node.occupants(&ready) {
+            match occupant {
+                Reading::Known(None) => {}
+                Reading::Known(Some(occupant)) => {
+                    displaced.insert(vmid, closed(occupant));
+                }
+                Reading::Unknown(failure) => {
+                    doubts.insert(vmid, failure);
+                }
             }
+        }
+        self.set_states(displaced);
+        doubts
+    }
+
+    fn set_states(&mut self, states: BTreeMap<u32, EntryState>) {
+        for (vmid, state) in states {
+            self.node.ledger.entries.entry(vmid).and_modify(|entry| entry.state = state);
         }
     }
 
@@ -307,12 +399,12 @@ impl Round {
 
     /// Returns the guests to start now. Proxmox VE keeps the order within one bulk start, so a
     /// guest that is due takes the ready guests before it along.
-    fn due_in_order(&self) -> Vec<u32> {
+    fn due_in_order(&self, doubts: &BTreeMap<u32, Failure>) -> Vec<u32> {
         let mut queue = Vec::new();
         for (vmid, waiting) in self.node.waiting() {
             let Some(guest) = self.node.guests.get(&vmid) else { continue };
             if guest.ha.is_none() {
-                let is_ready = self.is_ready(vmid, waiting);
+                let is_ready = self.is_ready(vmid, waiting) && !doubts.contains_key(&vmid);
                 queue.push(QueuedGuest { vmid, order: guest.order, waiting, is_ready });
             }
         }
@@ -339,10 +431,11 @@ impl Round {
     }
 
     /// Returns the ready guests that HA has given up.
-    fn due_for_ha(&self) -> Vec<u32> {
+    fn due_for_ha(&self, doubts: &BTreeMap<u32, Failure>) -> Vec<u32> {
         let mut due = Vec::new();
         for (vmid, waiting) in self.node.waiting() {
-            if self.ha(vmid) == Some(HaState::GaveUp) && self.is_ready(vmid, waiting) {
+            let is_ready = self.is_ready(vmid, waiting) && !doubts.contains_key(&vmid);
+            if self.ha(vmid) == Some(HaState::GaveUp) && is_ready {
                 due.push(vmid);
             }
         }
@@ -438,7 +531,7 @@ mod tests {
                 ..Ledger::default()
             },
             silent: Default::default(),
-            mounts: BTreeMap::new(),
+            mounts: Ok(BTreeMap::new()),
         }
     }
 
@@ -455,6 +548,7 @@ mod tests {
             watcher_grace: now,
             was_ceph_late: true,
             is_time_over: false,
+            unread_sign: None,
         };
         let disks = BTreeMap::new();
         let round = Round { before: node.clone(), checked: now, disks, units, node, now, service };

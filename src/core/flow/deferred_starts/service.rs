@@ -1,6 +1,9 @@
 //! The main loop of the deferred start service: opens the ledger and runs [`Round`]s until no guest
 //! is waiting.
 
+use crate::base::reading::Failure;
+use crate::facts::boot::Starter;
+use crate::flow::deferred_starts::attendance::Attendance;
 use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, EntryState, Ledger};
 use crate::flow::deferred_starts::node_reading::{NodeReading, has_failed_to_start};
 use crate::flow::deferred_starts::round::{Round, ServiceFacts};
@@ -14,6 +17,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Root gets a mail once guests have been waiting for this long. If only their reason changes, the
 /// log repeats it no more often either.
 const LONG_WAIT: Duration = Duration::from_mins(5);
+/// Root gets a mail once a failed reading has kept ready guests down for this long.
+const LONG_DOUBT: Duration = Duration::from_mins(1);
 /// A check that takes this long has waited for Ceph. Proxmox VE's shortest timeout for Ceph is 5 s.
 const SLOW_CHECK: Duration = Duration::from_secs(4);
 
@@ -39,6 +44,11 @@ pub struct Service {
     /// Whether Ceph was away or slow at any time. If so, a failed start may have been its fault.
     was_ceph_late: bool,
     has_checked: bool,
+    /// Whether the last round got as far as its look for a person.
+    has_looked: bool,
+    /// Since when a failed reading has kept ready guests down, and whether root knows.
+    doubt_since: Option<Duration>,
+    has_mailed_doubt: bool,
     has_reported: bool,
     last_decision: Duration,
     end: ServiceEnd,
@@ -47,27 +57,26 @@ pub struct Service {
 }
 
 impl Service {
-    /// Opens the ledger, and in it an episode for the guests that a person has asked for.
-    pub fn open(
-        world: &impl World,
-        watcher_grace: Duration,
-        vmids: &[u32],
-        asked_at: Duration,
-    ) -> Result<Self> {
+    /// Opens the ledger. `starter` is a person if this process is `start --all --onboot`, which
+    /// goes on with what the service has recorded.
+    pub fn open(world: &impl World, watcher_grace: Duration, starter: Starter) -> Result<Self> {
         let mut ledger = world.node().ledger()?;
         // An earlier service may have been killed while it waited for Ceph.
         let was_ceph_late = ledger.is_open;
-        if !ledger.is_open && vmids.is_empty() {
+        if !ledger.is_open && starter != Starter::Person {
             record_earlier_mounts(world.node(), &mut ledger);
+            ledger.attendance = Attendance::default();
         }
         ledger.is_open = true;
-        ledger.open_episodes(vmids, asked_at);
         world.write_ledger(&ledger)?;
         Ok(Self {
             began: world.now(),
             watcher_grace,
             was_ceph_late,
             has_checked: false,
+            has_looked: false,
+            doubt_since: None,
+            has_mailed_doubt: false,
             has_reported: false,
             last_decision: Duration::ZERO,
             end: ServiceEnd::Finished,
@@ -92,6 +101,10 @@ impl Service {
     }
 
     fn play_round(&mut self, world: &impl World, deadline: Duration) -> Result<AfterRound> {
+        // The record must not wait for the first check, and a terminal not for /etc/pve.
+        if !std::mem::take(&mut self.has_looked) {
+            look_for_person(world)?;
+        }
         let before = NodeReading::read(world.node())?;
         let checked = world.now();
         let disks = world.check_disks(&self.guests_to_check(&before));
@@ -104,6 +117,9 @@ impl Service {
         if disks.values().any(DiskState::is_away) {
             self.was_ceph_late = true;
         }
+
+        let unread_sign = look_for_person(world)?;
+        self.has_looked = true;
 
         // Read the units before the tasks that they create.
         let units = world.units()?;
@@ -118,7 +134,8 @@ impl Service {
         let now = world.now();
         let is_time_over = now >= deadline;
         let Self { began, watcher_grace, was_ceph_late, .. } = *self;
-        let service = ServiceFacts { began, watcher_grace, was_ceph_late, is_time_over };
+        let service =
+            ServiceFacts { began, watcher_grace, was_ceph_late, is_time_over, unread_sign };
         let mut decision = Round { before, checked, disks, units, node, now, service }.decide();
 
         // Write the ledger first, so that reports and requests are remembered after a crash.
@@ -127,6 +144,7 @@ impl Service {
         for (vmid, error) in &decision.failed {
             world.report(FlowEvent::TryFailed(*vmid, error.as_deref()));
         }
+        self.report_doubts(world, &decision.doubts, now);
         for vmid in &decision.hand_back {
             world.report(FlowEvent::HandingBack(*vmid));
             world.hand_back_to_ha(*vmid);
@@ -172,7 +190,7 @@ impl Service {
         let now = world.now();
         let status = node.status(true);
         let ledger = &mut node.ledger;
-        self.report_closed(world, ledger);
+        self.report_closed(world, ledger, &status);
         if is_any_held_up(&status) {
             self.log_waiting(world, &status, now);
             mail_long_wait(world, ledger, &status, now);
@@ -190,7 +208,7 @@ impl Service {
     }
 
     /// Reports the guests that no longer wait, each only once.
-    fn report_closed(&mut self, world: &impl World, ledger: &mut Ledger) {
+    fn report_closed(&mut self, world: &impl World, ledger: &mut Ledger, status: &BootStatus) {
         let mut closed = Vec::new();
         for (&vmid, entry) in &mut ledger.entries {
             let EntryState::Closed { close_reason, is_reported } = &mut entry.state else {
@@ -206,8 +224,29 @@ impl Service {
             closed.push((vmid, close_reason.clone()));
         }
         if !closed.is_empty() {
-            world.report(FlowEvent::Closed(&closed));
+            world.report(FlowEvent::Closed(&closed, status));
             self.has_reported = true;
+        }
+    }
+
+    /// Logs that a failed reading keeps ready guests down, and mails root once if that lasts.
+    fn report_doubts(
+        &mut self,
+        world: &impl World,
+        doubts: &BTreeMap<u32, Failure>,
+        now: Duration,
+    ) {
+        match self.doubt_since {
+            _ if doubts.is_empty() => self.doubt_since = None,
+            None => {
+                world.report(FlowEvent::InDoubt(doubts));
+                self.doubt_since = Some(now);
+            }
+            Some(since) if now >= since + LONG_DOUBT && !self.has_mailed_doubt => {
+                world.report(FlowEvent::InDoubtForLong(doubts));
+                self.has_mailed_doubt = true;
+            }
+            Some(_) => {}
         }
     }
 
@@ -225,6 +264,21 @@ impl Service {
     }
 }
 
+/// Looks for signs of a person, and keeps them in the ledger. Returns why it may have missed one.
+fn look_for_person(world: &impl World) -> Result<Option<Failure>> {
+    let mut ledger = world.node().ledger()?;
+    if !ledger.attendance.is_open() {
+        return Ok(None);
+    }
+    let earlier = ledger.attendance.clone();
+    let activity = world.activity();
+    let failure = ledger.attendance.add_look(&activity, world.now());
+    if ledger.attendance != earlier {
+        world.write_ledger(&ledger)?;
+    }
+    Ok(failure)
+}
+
 /// Records the mounts that Proxmox VE alone would start the guests beside. That does not apply to a
 /// guest whose start has already failed. If the node cannot be read, every mount counts as new.
 fn record_earlier_mounts(reader: &impl NodeReader, ledger: &mut Ledger) {
@@ -232,7 +286,7 @@ fn record_earlier_mounts(reader: &impl NodeReader, ledger: &mut Ledger) {
     let mut vmids = Vec::from_iter(node.guests.keys().copied());
     vmids.retain(|vmid| !has_failed_to_start(&node.tasks, *vmid));
     node.read_mounts(reader, &vmids);
-    ledger.earlier_mounts.extend(node.mounts);
+    ledger.earlier_mounts.extend(node.mounts.unwrap_or_default());
 }
 
 /// Returns the guests that this round may start, given the `disks` that it has checked.

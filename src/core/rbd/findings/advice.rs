@@ -323,6 +323,18 @@ advice! {
     StartGuestsThatAreDown Anytime
         "`rbd-preflight start --all --onboot` lists the guests that are down, and asks whether to \
             start them";
+    StartGuestsLeftToYou MadeSure
+        "If nothing has taken a waiting guest's disks or its place, `rbd-preflight start --all \
+            --onboot` starts it as soon as Ceph serves its disks";
+    StartRefusedGuest { vmid } MadeSure
+        "If you are sure that guest {vmid} can run all the same, `rbd-preflight start {vmid}` \
+            starts it";
+    ShareDiskOnPurpose { vmid } MadeSure
+        "If the two are meant to write to that disk at the same time, list it in the setting \
+            `shared_disks` of guest {vmid}";
+    ScriptHasNotRun { vmid, tool } Anytime
+        "The hookscript of guest {vmid} has not run yet; the guest's next start runs it, as does \
+            `{tool} start {vmid}`";
     UndoFirstPreStart Anytime
         "Its own hookscript has run for each try, without a post-stop in between. If the script \
             cannot run twice and the guest is still down, undo what its first pre-start has set up";

@@ -1,12 +1,12 @@
 //! A node whose answers the test gives, and which records what the hook and the service do.
 
 use super::*;
-use crate::facts::claims::DeviceMount;
+use crate::facts::activity::Activity;
 use crate::flow::deadlines::Patience;
 use crate::flow::deferred_starts::hook::{DiskCheck, HookAnswer, StartAttempt, decide_start};
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
 use crate::flow::deferred_starts::service::{Service, ServiceEnd};
-use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
+use crate::flow::world::{Clock, FlowEvent, MountScan, NodeReader, World};
 use anyhow::{Result, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,7 +28,12 @@ pub struct FakeNode {
     pub state: RefCell<NodeReading>,
     pub now: Cell<Duration>,
     pub units: Units,
+    pub shuts_down_at: Duration,
+    pub activity: RefCell<Activity>,
+    pub request: Option<PersonRequest>,
     pub disks: DiskState,
+    /// Ceph is away until then, whatever `disks` says.
+    pub ceph_from: Duration,
     /// The answers to the next checks, before `disks` applies.
     pub first_answers: RefCell<VecDeque<DiskState>>,
     pub has_script_run: bool,
@@ -59,7 +64,11 @@ impl FakeNode {
             state: deferred().into(),
             now: secs(100).into(),
             units: IDLE,
+            shuts_down_at: Duration::MAX,
+            activity: super::attendance::quiet().into(),
+            request: None,
             disks: DiskState::Ready,
+            ceph_from: Duration::ZERO,
             first_answers: RefCell::default(),
             has_script_run: false,
             may_leave_wait_to_pve: false,
@@ -90,6 +99,9 @@ impl FakeNode {
         if self.has_changing_reason {
             return DiskState::Away(format!("{:?}", self.now()));
         }
+        if self.now() < self.ceph_from {
+            return DiskState::Away(String::new());
+        }
         self.first_answers.borrow_mut().pop_front().unwrap_or_else(|| self.disks.clone())
     }
 
@@ -99,7 +111,7 @@ impl FakeNode {
         Ok(())
     }
 
-    fn request(&self) -> Result<()> {
+    fn record_request(&self) -> Result<()> {
         self.call(Fault::Request)?;
         self.requests.borrow_mut().push(self.state.borrow().ledger.clone());
         Ok(())
@@ -111,7 +123,8 @@ impl FakeNode {
             self.checks.borrow_mut().push(patience);
             let disks = self.check();
             let may_leave_wait_to_pve = self.may_leave_wait_to_pve && disks.is_away();
-            DiskCheck { disks, may_leave_wait_to_pve, report: () }
+            let late_storages = ["ceph".to_owned()].into();
+            DiskCheck { disks, late_storages, may_leave_wait_to_pve, report: () }
         })
     }
 
@@ -120,7 +133,7 @@ impl FakeNode {
     }
 
     pub fn open_service(&self) -> Result<Service> {
-        Service::open(self, secs(30), &[], Duration::ZERO)
+        Service::open(self, secs(30), Starter::Boot)
     }
 
     /// Runs the service with a `late_start` of so many seconds.
@@ -157,6 +170,9 @@ impl NodeReader for FakeNode {
         self.call(Fault::ReadNotes)?;
         Ok(self.state.borrow().notes.clone())
     }
+    fn request(&self) -> Result<Option<PersonRequest>> {
+        Ok(self.request.clone())
+    }
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
         ensure!(self.now() >= self.readable_from);
         Ok(self.state.borrow().guests.clone())
@@ -165,7 +181,7 @@ impl NodeReader for FakeNode {
         (self.before_qemu_answers)(self);
         vmids.iter().copied().filter(|vmid| self.state.borrow().silent.contains(vmid)).collect()
     }
-    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> MountScan {
         self.state.borrow().mounts(devices)
     }
     fn ledger(&self) -> Result<Ledger> {
@@ -182,7 +198,11 @@ impl World for FakeNode {
         self
     }
     fn units(&self) -> Result<Units> {
-        Ok(self.units)
+        let is_shutting_down = self.units.is_shutting_down || self.now() >= self.shuts_down_at;
+        Ok(Units { is_shutting_down, ..self.units })
+    }
+    fn activity(&self) -> Activity {
+        self.activity.borrow().clone()
     }
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         self.checked_guests.borrow_mut().push(vmids.to_vec());
@@ -203,13 +223,13 @@ impl World for FakeNode {
         Ok(())
     }
     fn start_service(&self) -> Result<()> {
-        self.request()
+        self.record_request()
     }
     fn start_guests(&self, _: &[u32]) -> Result<()> {
-        self.request()
+        self.record_request()
     }
     fn hand_back_to_ha(&self, _: u32) {
-        self.request().unwrap();
+        self.record_request().unwrap();
     }
     fn report(&self, event: FlowEvent<'_>) {
         let name = match event {
@@ -219,7 +239,9 @@ impl World for FakeNode {
             FlowEvent::Starting(_) => "starting",
             FlowEvent::HandingBack(_) => "handing back",
             FlowEvent::TryFailed(..) => "try failed",
-            FlowEvent::Closed(_) => "closed",
+            FlowEvent::Closed(..) => "closed",
+            FlowEvent::InDoubt(_) => "in doubt",
+            FlowEvent::InDoubtForLong(_) => "in doubt for long",
             FlowEvent::Finished(_, false) => "finished",
             FlowEvent::Finished(_, true) => "finished, after a mail",
             FlowEvent::Error(_) => "error",

@@ -4,7 +4,7 @@ use super::fake_node::{FakeNode, Fault};
 use super::*;
 use crate::facts::boot::{ConfigLock, HaState};
 use crate::flow::deadlines::Patience;
-use crate::flow::deferred_starts::hook::HookAnswer;
+use crate::flow::deferred_starts::hook::{HookAnswer, defer_before_script, repeat_later};
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
 use crate::flow::world::{Clock, NodeReader};
 use std::collections::VecDeque;
@@ -197,6 +197,73 @@ fn a_guest_whose_script_has_run_is_not_deferred_behind_another() {
     node.state().notes.insert(OTHER, HookNote::default());
     assert_eq!(node.hook(Starter::Boot), HookAnswer::ByDisks(()));
     assert_eq!(node.checks.take(), [Patience::Brief]);
+}
+
+/// Another guest was deferred for its storage `ceph`, whose cluster this guest needs too.
+fn behind_guest_on_its_cluster() -> FakeNode {
+    let mut node = FakeNode::without_ceph();
+    node.state().guest().clusters.insert("ceph".into(), "a".into());
+    assert!(node.defers_at_boot());
+    let state = node.state();
+    let note = state.notes.remove(&VMID).unwrap();
+    state.notes.insert(OTHER, note);
+    state.add_waiting(OTHER);
+    let clusters = [("ceph".into(), "a".into()), ("healthy".into(), "b".into())];
+    state.guests.get_mut(&OTHER).unwrap().clusters = clusters.into();
+    state.guest().clusters = [("fast".into(), "a".into())].into();
+    node
+}
+
+#[test]
+fn a_script_is_spared_only_if_earlier_guests_wait_for_all_of_its_clusters() {
+    holds_unless(
+        behind_guest_on_its_cluster,
+        |it| defer_before_script(it, VMID).is_some(),
+        &[
+            ("no guest was deferred", |it| it.state().notes.clear()),
+            ("it has no disk on Ceph", |it| it.state().guest().clusters.clear()),
+            ("the other guest does not wait for its cluster", |it| {
+                it.state().guest().clusters = [("healthy".into(), "b".into())].into();
+            }),
+            ("it is the first guest on a second cluster", |it| {
+                it.state().guest().clusters.insert("remote".into(), "c".into());
+            }),
+            ("the other guest was stopped", |it| {
+                it.state().add_task(TaskKind::Stop(OTHER), 90, TaskStatus::Done);
+            }),
+            ("late_start is 0", |it| it.state().guest().may_be_deferred = false),
+            ("the service was stopped", |it| it.service_runs_from = Duration::MAX),
+            ("the note cannot be written", |it| it.is_full.set(true)),
+        ],
+    );
+}
+
+#[test]
+fn a_script_counts_as_not_run_until_the_next_start() {
+    let mut node = behind_guest_on_its_cluster();
+    node.state().add_start(99, failed());
+    defer_before_script(&node, VMID);
+    assert_eq!(node.state().status(true).unrun_scripts, [VMID].into());
+    node.state().add_start(101, failed());
+    assert!(node.state().status(true).unrun_scripts.is_empty());
+}
+
+#[test]
+fn a_refused_start_is_only_promised_again_if_the_service_will_make_it() {
+    holds_unless(
+        FakeNode::new,
+        |it| {
+            let is_promised = repeat_later(it, VMID, "");
+            assert_eq!(is_promised, it.notes().unwrap().contains_key(&VMID));
+            is_promised
+        },
+        &[
+            ("the service was stopped", |it| it.service_runs_from = Duration::MAX),
+            ("the boot is over", |it| it.state().ledger.is_past_boot = true),
+            ("the guest was stopped", |it| it.state().add_stop()),
+            ("the note cannot be written", |it| it.is_full.set(true)),
+        ],
+    );
 }
 
 #[test]

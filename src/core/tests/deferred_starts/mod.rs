@@ -1,6 +1,7 @@
 //! Each guard of the deferred starts, in a state where it alone decides. The simulation tests how
 //! they work together.
 
+mod attendance;
 mod failures;
 mod fake_node;
 mod hook_and_service;
@@ -10,7 +11,9 @@ mod rivals;
 mod rounds;
 
 use crate::facts::boot::{DiskSharer, GuestFacts, Starter, TaskFacts, TaskKind, TaskStatus, Units};
-use crate::flow::deferred_starts::ledger::{CloseReason, EntryState, Ledger, LedgerEntry};
+use crate::flow::deferred_starts::ledger::{
+    CloseReason, EntryState, Ledger, LedgerEntry, PersonRequest,
+};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::tests::values::{assert_each, holds_unless};
 use std::time::Duration;
@@ -30,7 +33,8 @@ fn failed() -> TaskStatus {
 
 /// A node with one guest, whose start was deferred.
 fn deferred() -> NodeReading {
-    let (tasks, notes, guests, silent, mounts) = Default::default();
+    let (tasks, notes, guests, silent) = Default::default();
+    let mounts = Ok(Default::default());
     let mut node = NodeReading { tasks, notes, guests, ledger: Ledger::default(), silent, mounts };
     node.add_waiting(VMID);
     node
@@ -57,6 +61,10 @@ impl NodeReading {
 
     fn add_start(&mut self, begun: u64, status: TaskStatus) {
         self.add_task(TaskKind::Start(VMID), begun, status);
+    }
+
+    fn ask_by_hand(&mut self, at: u64) {
+        self.ledger.open_episodes(&PersonRequest { at: secs(at), vmids: vec![VMID] });
     }
 
     fn add_stop(&mut self) {
@@ -131,7 +139,7 @@ fn a_guest_starts_unattended_only_if_nobody_has_intervened_in_its_episode() {
             }),
             ("a person has asked for it", |it| {
                 it.guest().may_be_deferred = false;
-                it.ledger.open_episodes(&[VMID], secs(50));
+                it.ask_by_hand(50);
             }),
         ],
     );

@@ -2,10 +2,9 @@
 
 use super::*;
 use crate::facts::boot::{ConfigLock, HaState};
-use crate::facts::claims::DeviceMount;
 use crate::flow::deferred_starts::ledger::HookNote;
 use crate::flow::deferred_starts::node_reading::apply_settings;
-use crate::flow::world::NodeReader;
+use crate::flow::world::{MountScan, NodeReader};
 use crate::tests::values::{policy, with};
 use TaskStatus::{Done, Running, Stopped};
 use anyhow::Result;
@@ -19,16 +18,19 @@ impl NodeReader for NodeReading {
     fn notes(&self) -> Result<BTreeMap<u32, HookNote>> {
         Ok(self.notes.clone())
     }
+    fn request(&self) -> Result<Option<PersonRequest>> {
+        Ok(None)
+    }
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
         Ok(self.guests.clone())
     }
     fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32> {
         vmids.iter().copied().collect()
     }
-    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> BTreeMap<u32, Vec<DeviceMount>> {
-        let mut mounts = self.mounts.clone();
+    fn mounts(&self, devices: &BTreeMap<u32, Vec<&str>>) -> MountScan {
+        let mut mounts = self.mounts.clone()?;
         mounts.retain(|vmid, _| devices.contains_key(vmid));
-        mounts
+        Ok(mounts)
     }
     fn ledger(&self) -> Result<Ledger> {
         Ok(self.ledger.clone())
@@ -94,8 +96,11 @@ fn a_qemu_is_only_asked_if_a_failed_start_may_have_left_it() {
 fn a_person_can_only_ask_for_guests_that_are_down_and_that_nothing_else_will_start() {
     let is_startable = |it: &NodeReading| it.clone().startable(it, secs(100)) == [(VMID, None)];
     let is_listed = |it: &NodeReading| !it.clone().startable(it, secs(100)).is_empty();
+    let down = with(deferred, |it| {
+        it.ledger = Ledger { is_start_all_over: true, ..Ledger::default() };
+    });
     holds_unless(
-        deferred,
+        down,
         is_listed,
         &[
             ("onboot is off", |it| it.guest().should_run = false),
@@ -103,13 +108,22 @@ fn a_person_can_only_ask_for_guests_that_are_down_and_that_nothing_else_will_sta
             ("it is locked", |it| it.guest().lock = Some(ConfigLock::Other)),
             ("HA will start it", |it| it.guest().ha = Some(HaState::Active)),
             ("the boot will start it", |it| it.add_bulk_start(Starter::Boot, 10, Running)),
+            ("the boot has yet to begin", |it| it.ledger.is_start_all_over = false),
         ],
     );
     assert_each(
-        deferred,
+        down,
         is_startable,
         true,
         &[
+            ("it waits for the service, and HA is still trying", |it| {
+                it.add_waiting(VMID);
+                it.guest().ha = Some(HaState::Active);
+            }),
+            ("the boot's task was stopped, and its unit hangs", |it| {
+                it.ledger.is_start_all_over = false;
+                it.add_bulk_start(Starter::Boot, 10, Stopped);
+            }),
             ("HA has given up", |it| it.guest().ha = Some(HaState::GaveUp)),
             ("the boot has passed it", |it| {
                 it.add_bulk_start(Starter::Boot, 10, Running);

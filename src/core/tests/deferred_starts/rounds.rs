@@ -25,7 +25,8 @@ impl Inputs {
     fn decide(&self) -> RoundDecision {
         let (node, mut before, now) = (self.node.clone(), self.node.clone(), secs(200));
         (self.earlier)(&mut before);
-        let (disks, service) = (self.disks.clone(), ServiceFacts { ..self.service });
+        let (disks, service) =
+            (self.disks.clone(), ServiceFacts { unread_sign: None, ..self.service });
         Round { before, checked: now, disks, units: self.units, node, now, service }.decide()
     }
 
@@ -48,7 +49,7 @@ impl Inputs {
     }
 }
 
-fn waiting(node: &mut NodeReading, vmid: u32) -> &mut WaitingGuest {
+pub fn waiting(node: &mut NodeReading, vmid: u32) -> &mut WaitingGuest {
     match &mut node.ledger.entries.get_mut(&vmid).unwrap().state {
         EntryState::Waiting(waiting) => waiting,
         closed => panic!("{closed:?}"),
@@ -58,7 +59,13 @@ fn waiting(node: &mut NodeReading, vmid: u32) -> &mut WaitingGuest {
 /// Ceph has just begun to serve the guest's disks.
 fn ready() -> Inputs {
     let (began, watcher_grace) = (secs(1), secs(30));
-    let service = ServiceFacts { began, watcher_grace, was_ceph_late: true, is_time_over: false };
+    let service = ServiceFacts {
+        began,
+        watcher_grace,
+        was_ceph_late: true,
+        is_time_over: false,
+        unread_sign: None,
+    };
     let disks = [(VMID, DiskState::Ready)].into();
     Inputs { node: deferred(), earlier: |_| (), disks, units: IDLE, service }
 }

@@ -384,7 +384,8 @@ fn shared_disks_counts_for_the_named_disk_without_exclusive_lock() {
     case.settings = "guests: {516: {shared_disks: [scsi0]}}";
     assert_eq!(case.finding(Code::ImageShared), None);
     case.with(Case::on_krbd).starts();
-    let edits: [Edit; 3] = [
+    let edits: [Edit; 4] = [
+        |it| it.disk()["role"] = json!("mountpoint"),
         |it| it.settings = "guests: {516: {shared_disks: [scsi1]}}",
         |it| it.settings = "guests: {517: {shared_disks: [scsi0]}}",
         |it| it.image()["features"] = json!(["layering", "exclusive-lock"]),

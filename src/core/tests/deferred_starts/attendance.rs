@@ -1,0 +1,359 @@
+//! When a guest that is held up for long is left to a person.
+
+use super::fake_node::{FakeNode, Fault};
+use super::*;
+use crate::base::reading::Reading;
+use crate::facts::activity::{Activity, GuestOutline, NamedDrive, WebTask};
+use crate::facts::boot::{ConfigLock, HaState};
+use crate::flow::deferred_starts::attendance::{Attendance, PersonSign};
+use crate::flow::deferred_starts::hook::HookAnswer;
+use crate::flow::deferred_starts::ledger::{DiskState, HookNote, StartDelay};
+use crate::flow::deferred_starts::service::Service;
+use crate::flow::world::{Clock, NodeReader};
+use crate::tests::values::{unread, with};
+use TaskStatus::{Done, Running};
+
+const AWAY: DiskState = DiskState::Away(String::new());
+
+/// Nobody is at work, and the cluster has one guest without a drive.
+pub fn quiet() -> Activity {
+    Activity {
+        terminals: Reading::Known(Vec::new()),
+        web_tasks: Reading::Known(Vec::new()),
+        guests: Reading::Known([(VMID, Reading::Known(GuestOutline::default()))].into()),
+    }
+}
+
+impl Activity {
+    fn open_terminal(&mut self) {
+        self.terminals = Reading::Known(vec!["pts/0".into()]);
+    }
+
+    fn begin_task(&mut self, begun: u64) {
+        let (upid, user, node) = ("UPID:a".into(), "root@pam".into(), "pve2".into());
+        self.web_tasks = Reading::Known(vec![WebTask { upid, user, node, begun: secs(begun) }]);
+    }
+
+    fn set_guest(&mut self, vmid: u32, guest: Reading<GuestOutline>) {
+        let Reading::Known(guests) = &mut self.guests else { panic!() };
+        guests.insert(vmid, guest);
+    }
+}
+
+fn with_drive() -> Reading<GuestOutline> {
+    let drive = NamedDrive { key: "scsi1".into(), volume: Some("/dev/sdb1".into()) };
+    Reading::Known(GuestOutline { drives: vec![drive], ..GuestOutline::default() })
+}
+
+fn terminal() -> PersonSign {
+    PersonSign::Terminal("pts/0".into())
+}
+
+/// Returns the sign after looks in the seconds 100, 200 and so on, and whether the last one may
+/// have missed any.
+fn after_looks(looks: &[fn(&mut Activity)]) -> (Option<PersonSign>, bool) {
+    let (mut attendance, mut failure) = (Attendance::default(), None);
+    for (number, edit) in (1..).zip(looks) {
+        failure = attendance.add_look(&with(quiet, *edit)(), secs(100 * number));
+    }
+    (attendance.sign, failure.is_some())
+}
+
+#[test]
+fn each_sign_counts_alone_and_is_remembered() {
+    let task = PersonSign::WebTask { user: "root@pam".into(), node: "pve2".into() };
+    let drive = PersonSign::NewDrive { vmid: VMID, key: "scsi1".into() };
+    let signs: [(fn(&mut Activity), _); 4] = [
+        (|it| it.open_terminal(), terminal()),
+        (|it| it.begin_task(100), task),
+        (|it| it.set_guest(OTHER, unread()), PersonSign::NewGuest(OTHER)),
+        (|it| it.set_guest(VMID, with_drive()), drive),
+    ];
+    for (edit, sign) in signs {
+        assert_eq!(after_looks(&[|_| (), edit, |_| ()]), (Some(sign), false));
+    }
+}
+
+#[test]
+fn what_was_there_at_the_first_look_is_no_sign_unless_it_is_a_terminal() {
+    let harmless: [&[fn(&mut Activity)]; 6] = [
+        &[|it| it.begin_task(99), |it| it.begin_task(99)],
+        // A node has joined, and brought its old entries.
+        &[|_| (), |it| it.begin_task(99)],
+        // This node's clock is behind.
+        &[|it| it.begin_task(150), |it| it.begin_task(150)],
+        &[|it| it.set_guest(VMID, with_drive()), |it| it.set_guest(VMID, with_drive())],
+        &[|it| it.set_guest(OTHER, with_drive()), |_| ()],
+        &[|it| it.set_guest(VMID, unread()), |it| it.set_guest(VMID, with_drive())],
+    ];
+    for (index, looks) in harmless.into_iter().enumerate() {
+        assert_eq!(after_looks(looks), (None, false), "{index}");
+    }
+    assert_eq!(after_looks(&[|it| it.open_terminal()]).0, Some(terminal()));
+}
+
+#[test]
+fn a_sign_that_cannot_be_read_is_not_a_no() {
+    let failures: [fn(&mut Activity); 4] = [
+        |it| it.terminals = unread(),
+        |it| it.web_tasks = unread(),
+        |it| it.guests = unread(),
+        |it| it.set_guest(VMID, unread()),
+    ];
+    for failure in failures {
+        assert_eq!(after_looks(&[|_| (), failure]), (None, true));
+        assert_eq!(after_looks(&[|it| it.open_terminal(), failure]), (Some(terminal()), false));
+    }
+}
+
+/// The guest was deferred in second 100, and somebody is logged in. Ceph returns in that second.
+fn attended_until(back_at: u64) -> FakeNode {
+    let mut node = FakeNode { ceph_from: secs(back_at), ..FakeNode::new() };
+    node.state().add_start(100, failed());
+    node.activity.get_mut().open_terminal();
+    node
+}
+
+fn long_outage() -> FakeNode {
+    attended_until(520)
+}
+
+/// Whether the service gives the guest up without asking for any start.
+fn is_left_to_person(node: &FakeNode) -> bool {
+    node.serve_for(500);
+    let objection = node.state.borrow().objection(VMID);
+    objection == Some(CloseReason::LeftToPerson(terminal())) && node.requests.borrow().is_empty()
+}
+
+#[test]
+fn a_guest_is_left_to_a_person_five_minutes_after_its_first_start() {
+    let node = long_outage();
+    assert!(is_left_to_person(&node));
+    assert_eq!(node.reported("closed"), [400]);
+    holds_unless(
+        long_outage,
+        is_left_to_person,
+        &[
+            ("Ceph is back in time", |it| it.ceph_from = secs(399)),
+            ("nobody is logged in", |it| it.activity = quiet().into()),
+            ("its turn came late", |it| it.state().tasks[0].begun = secs(221)),
+            ("a person has asked for it", |it| it.state().ask_by_hand(100)),
+            ("its QEMU answers", |it| it.state().guest().has_process = true),
+        ],
+    );
+    assert_each(
+        long_outage,
+        is_left_to_person,
+        true,
+        &[
+            ("HA has given up", |it| it.state().guest().ha = Some(HaState::GaveUp)),
+            ("HA is still trying", |it| it.state().guest().ha = Some(HaState::Active)),
+            ("its start still hangs", |it| it.state().tasks[0].status = Running),
+            ("it has never had its turn", |it| it.state().tasks.clear()),
+            ("it has failed again since", |it| it.state().add_start(300, failed())),
+            ("a lock holds it up", |it| {
+                (it.ceph_from, it.state().guest().lock) = (secs(0), Some(ConfigLock::Other));
+            }),
+            ("the terminal is closed again", |it| {
+                it.during_check = |it| drop(it.activity.replace(quiet()));
+            }),
+            ("the terminal is opened during the check that finds Ceph back", |it| {
+                it.activity = quiet().into();
+                it.during_check = |it| {
+                    if it.now() >= it.ceph_from {
+                        it.activity.borrow_mut().open_terminal();
+                    }
+                };
+            }),
+            ("the terminal is only open while /etc/pve is away", |it| {
+                it.fault.set(Some((Fault::CheckDisks, secs(110))));
+                it.activity = quiet().into();
+                it.during_check = |it| {
+                    let mut activity = quiet();
+                    if it.now() == secs(105) {
+                        activity.open_terminal();
+                    }
+                    it.activity.replace(activity);
+                };
+            }),
+            ("Ceph has returned during a long pause of the service", |it| {
+                it.during_check = |it| it.now.set(it.now().max(secs(530)));
+            }),
+        ],
+    );
+}
+
+#[test]
+fn a_guest_that_only_waits_for_its_turn_is_not_held_up() {
+    // An earlier guest has a long delay, or the bulk start that has this guest is slow.
+    for is_in_bulk_start in [false, true] {
+        let mut node = attended_until(200);
+        if is_in_bulk_start {
+            node.during_check = |it| {
+                if it.requests.borrow().len() == 1 && it.state.borrow().tasks.len() == 1 {
+                    let now = it.now().as_secs();
+                    it.state.borrow_mut().add_bulk_start(Starter::Deferred, now, Running);
+                }
+            };
+        } else {
+            node.state().add_bulk_start(Starter::Deferred, 150, Running);
+        }
+        node.shuts_down_at = secs(900);
+        node.serve_for(5000);
+        assert_eq!(node.state().objection(VMID), None);
+        assert_eq!(
+            super::rounds::waiting(node.state(), VMID).delay,
+            StartDelay::ShortUntil(secs(400))
+        );
+    }
+}
+
+#[test]
+fn a_retry_is_given_up_too() {
+    // Each try fails at once, and the next one is due 30 s later.
+    let node = attended_until(380);
+    node.serve_for(500);
+    assert_eq!(node.requests.borrow().len(), 1);
+    assert!(node.state.borrow().waits_for_person(VMID));
+}
+
+#[test]
+fn a_start_that_may_succeed_now_is_awaited() {
+    let mut node = attended_until(390);
+    node.state().tasks[0].status = Running;
+    node.during_check = |it| {
+        if it.now() == secs(410) {
+            it.state.borrow_mut().tasks[0].status = Done;
+        }
+    };
+    node.serve_for(500);
+    assert_eq!(node.state().objection(VMID), Some(CloseReason::HasRun));
+}
+
+#[test]
+fn a_late_start_waits_until_every_sign_can_be_read() {
+    let unreadable = |back_at| {
+        let mut node = attended_until(back_at);
+        node.activity = Activity { web_tasks: unread(), ..quiet() }.into();
+        node.during_check = |it| {
+            if it.now() == secs(590) {
+                it.activity.replace(quiet());
+            }
+        };
+        node
+    };
+    for ha in [None, Some(HaState::GaveUp)] {
+        let mut node = unreadable(520);
+        node.state().guest().ha = ha;
+        node.serve_for(495);
+        assert_eq!([node.reported("starting"), node.reported("handing back")].concat(), [590]);
+        assert_eq!(node.reported("in doubt"), [520]);
+        assert_eq!(node.reported("in doubt for long"), [580]);
+    }
+    let in_time = unreadable(200);
+    in_time.serve_for(105);
+    assert_eq!(in_time.reported("starting"), [200]);
+}
+
+#[test]
+fn a_later_outage_has_its_own_record_and_signs() {
+    let is_remembered = |is_open, starter| {
+        let mut node = FakeNode::new();
+        (node.state().ledger.is_open, node.state().ledger.attendance.sign) =
+            (is_open, Some(terminal()));
+        Service::open(&node, secs(30), starter).unwrap();
+        node.ledger().unwrap().attendance.sign.is_some()
+    };
+    assert!(!is_remembered(false, Starter::Boot));
+    assert!(is_remembered(true, Starter::Boot), "the service was restarted");
+    assert!(is_remembered(false, Starter::Person));
+}
+
+#[test]
+fn the_record_is_made_before_the_first_check() {
+    let mut node = FakeNode::without_ceph();
+    node.during_check = |it| it.activity.borrow_mut().set_guest(OTHER, with_drive());
+    node.serve();
+    assert_eq!(node.state().ledger.attendance.sign, Some(PersonSign::NewGuest(OTHER)));
+}
+
+/// HA tries the guest again in second 300.
+fn after_next_try_of_ha(mut node: NodeReading) -> NodeReading {
+    node.add_start(300, Running);
+    node.notes.insert(VMID, HookNote { episode: secs(300), ..HookNote::default() });
+    NodeReading::read(&node).unwrap()
+}
+
+fn left_to_person() -> NodeReading {
+    let mut node = deferred();
+    let close_reason = CloseReason::LeftToPerson(terminal());
+    node.entry().state = EntryState::Closed { close_reason, is_reported: true };
+    node
+}
+
+#[test]
+fn the_tries_of_ha_are_one_outage_until_the_guest_has_run() {
+    for has_run in [false, true] {
+        let (mut waiting, mut left) = (deferred(), left_to_person());
+        super::rounds::waiting(&mut waiting, VMID).delay = StartDelay::Long;
+        waiting.entry().by_person = true;
+        if has_run {
+            waiting.add_start(200, Done);
+            left.add_start(200, Done);
+        }
+        let mut waiting = after_next_try_of_ha(waiting);
+        let is_long = super::rounds::waiting(&mut waiting, VMID).delay == StartDelay::Long;
+        assert_eq!([is_long, waiting.is_by_person(VMID)], [!has_run; 2]);
+        assert_eq!(after_next_try_of_ha(left).objection(VMID).is_none(), has_run);
+    }
+}
+
+#[test]
+fn a_try_of_ha_does_not_call_the_service_for_a_guest_that_waits_for_a_person() {
+    let mut node = FakeNode { state: left_to_person().into(), disks: AWAY, ..FakeNode::new() };
+    node.state().guest().ha = Some(HaState::Active);
+    node.state().add_start(99, Running);
+    assert_eq!(node.hook(Starter::Program), HookAnswer::ByDisks(()));
+    assert!(node.requests.take().is_empty());
+}
+
+#[test]
+fn a_guest_that_waits_for_a_person_is_listed_and_taken_over_until_it_runs() {
+    let is_offered = |it: &NodeReading| {
+        let is_listed = it.status(false).down.contains_key(&VMID);
+        assert_eq!(is_listed, it.clone().startable(it, secs(500)) == [(VMID, None)]);
+        is_listed
+    };
+    assert_each(
+        left_to_person,
+        is_offered,
+        true,
+        &[
+            ("its start still hangs", |it| {
+                it.add_start(100, Running);
+                it.guest().has_process = true;
+            }),
+            ("HA is still trying", |it| it.guest().ha = Some(HaState::Active)),
+        ],
+    );
+    holds_unless(
+        left_to_person,
+        is_offered,
+        &[
+            ("it runs", |it| it.guest().has_process = true),
+            ("onboot is off", |it| it.guest().should_run = false),
+        ],
+    );
+}
+
+#[test]
+fn a_service_that_is_running_takes_a_request_over_once() {
+    let request = PersonRequest { at: secs(100), vmids: vec![VMID] };
+    let mut node = FakeNode { state: left_to_person().into(), ..FakeNode::new() };
+    assert_eq!(node.state().ledger.outcomes(&request), None, "the old reason is no answer");
+    node.request = Some(request.clone());
+    assert_eq!(NodeReading::read(&node).unwrap().ledger.outcomes(&request), None);
+    assert_eq!(node.serve().len(), 1);
+    let outcomes = NodeReading::read(&node).unwrap().ledger.outcomes(&request);
+    assert_eq!(outcomes, Some(vec![(VMID, CloseReason::TimedOut)]));
+}

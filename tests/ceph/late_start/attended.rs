@@ -1,0 +1,276 @@
+//! After five minutes, a guest is left to a person who has stepped in, and only to such a person.
+
+use super::{Boot, given_up};
+use crate::common::node::{new_vmid, program};
+use serde_json::{Value, json};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+const LEDGER: &str = "/run/rbd-preflight/late-start-ledger.json";
+const CLUSTER_LOG: &str = "/etc/pve/.clusterlog";
+const TERMINAL: &str = "/dev/pts/7";
+const COMMAND: &str = "`rbd-preflight start --all --onboot` starts it";
+
+fn in_one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+impl Boot {
+    /// A node whose service looks around every few seconds, although Ceph does not answer.
+    pub(super) fn with_short_checks() -> Self {
+        let boot = Self::new();
+        boot.node.append("/etc/rbd-preflight/config.yaml", "check_deadline: 4\n");
+        boot
+    }
+
+    /// Restarts the service with an edited ledger.
+    fn edit_ledger(&mut self, edit: impl FnOnce(&mut Value)) {
+        let mut service = self.children.remove(0);
+        service.kill().unwrap();
+        service.wait().unwrap();
+        let mut ledger = serde_json::from_str(&self.read(LEDGER)).unwrap();
+        edit(&mut ledger);
+        self.node.write(LEDGER, &ledger.to_string());
+        self.begin_service();
+        self.children.rotate_right(1);
+    }
+
+    /// Moves the clock for these waiting guests, so that their five minutes are over.
+    pub(super) fn pass_five_minutes(&mut self, guests: &[u32]) {
+        self.edit_ledger(|ledger| {
+            for vmid in guests {
+                let waiting = &mut ledger["entries"][vmid.to_string()]["state"]["Waiting"];
+                assert!(waiting.is_object(), "guest {vmid} does not wait");
+                waiting["delay"] = json!({ "ShortUntil": { "secs": 0, "nanos": 0 } });
+            }
+        });
+    }
+
+    /// Adds the shell of `ssh -t`.
+    pub(super) fn log_in(&self) {
+        self.node.write("/proc/70/stat", "70 (bash) S 1 70 70 34823 70 0\n");
+        self.node.write("/proc/70/loginuid", "0");
+        self.node.write(TERMINAL, "");
+    }
+
+    /// Writes a cluster log with these tags, users and messages, which are so many seconds old.
+    fn write_cluster_log(&self, entries: &[(u64, &str, &str, &str)]) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+        let entry = |(age, tag, user, message): &(u64, &str, &str, &str)| {
+            json!({ "uid": 1, "time": now - age, "pri": 6, "tag": tag, "pid": 9, "node": "pve2",
+                "user": user, "msg": message })
+        };
+        let entries = Vec::from_iter(entries.iter().map(entry));
+        self.node.write(CLUSTER_LOG, &json!({ "data": entries }).to_string());
+    }
+
+    /// Runs the mail's command while Ceph is away, resumes Ceph, and returns the command's output.
+    fn start_all_and_recover(&mut self, guests: &[u32]) -> String {
+        let command = self.command(&program(), &["start", "--all", "--onboot", "--yes"]);
+        self.begin(command, "/command.log");
+        let mut command = self.children.pop().unwrap();
+        self.wait_for("the guests to be taken over", |boot| {
+            boot.read(LEDGER).matches("\"by_person\":true").count() == guests.len()
+        });
+        self.await_rounds(1);
+        self.node.lab.resume("all");
+        self.wait_for("the command to end", |_| command.try_wait().unwrap().is_some());
+        let said = self.read("/command.log");
+        assert!(command.wait().unwrap().success(), "{said}");
+        assert!(guests.iter().all(|vmid| self.runs(*vmid)), "{said}");
+        said
+    }
+
+    /// Asserts that the service ends without starting the guest, and that people are told the sign.
+    fn assert_left_to_person(&mut self, vmid: u32, sign: &str) {
+        self.pass_five_minutes(&[vmid]);
+        self.node.lab.resume("all");
+        self.await_end();
+        assert!(!self.started().contains(&vmid), "{}", self.said());
+        let line = format!(
+            "Guest {vmid} now waits for a person. It was held up for more than five minutes, and \
+                somebody has stepped in: {sign}"
+        );
+        for text in [self.mails(), in_one_line(&self.check_all())] {
+            assert!(text.contains(&line) && text.contains(COMMAND), "{line}\n{text}");
+        }
+    }
+
+    /// Boots without Ceph, and returns a waiting VM that has the node's disk /dev/sdb too.
+    fn with_waiting_guest() -> (Self, u32) {
+        let mut boot = Self::with_short_checks();
+        let vmid = boot.guest("order=1,up=0");
+        boot.add_line(vmid, &format!("scsi1: {}", boot.plug_in("sdb")));
+        boot.node.vm(7001, "name: spare\n");
+        boot.node.write("/etc/pve/nodes/pve2/lxc/7002.conf", "hostname: spare\n");
+        boot.miss_ceph(&[vmid], &[]);
+        (boot, vmid)
+    }
+}
+
+/// The tool cannot see what is done there: an LVM volume is mounted, or a ZFS pool is imported.
+#[test]
+fn a_terminal_leaves_a_late_guest_to_its_user() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    boot.log_in();
+    boot.assert_left_to_person(vmid, "the terminal pts/7 was open on this node");
+    let notice = boot.read(TERMINAL);
+    assert!(notice.starts_with("\r\nMessage from rbd-preflight on pve1:\r\nGuest "), "{notice}");
+    assert!(in_one_line(&notice).contains(COMMAND), "{notice}");
+
+    boot.node.lab.pause("all");
+    boot.start_all_and_recover(&[vmid]);
+}
+
+#[test]
+fn a_task_of_the_web_interface_counts_after_the_log_has_lost_it() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    boot.write_cluster_log(&[(0, "pvedaemon", "root@pam", "starting task UPID:pve2:1:vncshell")]);
+    boot.await_rounds(2);
+    boot.write_cluster_log(&[]);
+    boot.assert_left_to_person(vmid, "root@pam began a task on pve2 through the web interface");
+}
+
+#[test]
+fn a_guest_stays_down_whose_partition_was_given_to_another_vm() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    boot.add_line(7001, "scsi1: /dev/sdb1");
+    boot.start_by_hand(7001);
+    boot.assert_left_to_person(vmid, "guest 7001 has a new drive, scsi1");
+}
+
+#[test]
+fn a_guest_stays_down_whose_disk_was_given_to_a_container_as_a_device() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    boot.node.append("/etc/pve/nodes/pve2/lxc/7002.conf", "dev0: /dev/sdb\n");
+    boot.assert_left_to_person(vmid, "guest 7002 has a new drive, dev0");
+}
+
+#[test]
+fn a_guest_stays_down_whose_backup_was_restored_under_a_new_vmid() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    let copy = new_vmid();
+    boot.node.vm(copy, "name: restored\n");
+    boot.start_by_hand(copy);
+    boot.assert_left_to_person(vmid, &format!("guest {copy} is new"));
+}
+
+#[test]
+fn a_watched_boot_brings_its_guests_back_in_the_first_five_minutes() {
+    let (boot, vmid) = Boot::with_waiting_guest();
+    boot.log_in();
+    boot.await_rounds(2);
+    boot.recover(&[vmid]);
+    assert_eq!((boot.mails(), boot.read(TERMINAL)), Default::default());
+}
+
+#[test]
+fn what_programs_do_in_a_long_outage_keeps_no_guest_down() {
+    let mut boot = Boot::with_short_checks();
+    let vmid = boot.guest_with_script("order=1,up=0", "");
+    let [by_cron, in_backup, migrated] = [(); 3].map(|()| new_vmid());
+    let script = format!("hookscript: local:snippets/{vmid}.sh\n");
+    boot.node.vm(by_cron, &script);
+    boot.node.vm(in_backup, "scsi0: local:1/vm-1-disk-0.raw\n");
+    boot.node.vm(migrated, "scsi0: local:2/vm-2-disk-1.raw\n");
+    boot.miss_ceph(&[vmid], &[vmid]);
+
+    boot.start_by_hand(by_cron);
+    boot.begin_backup(in_backup);
+    boot.add_line(in_backup, "[special:fleecing]\nfleecing-images: local:1/vm-1-fleece-0.raw");
+    boot.add_line(by_cron, "tags: a\n[hourly]\nscsi0: local:3/vm-3-disk-0.raw");
+    std::fs::remove_file(boot.config_file(migrated)).unwrap();
+    let on_other_node = format!("/etc/pve/nodes/pve2/qemu-server/{migrated}.conf");
+    boot.node.write(&on_other_node, "scsi0: local:2/vm-2-disk-0.raw\n");
+    boot.node.write("/proc/70/stat", "70 (sh) S 1 70 70 0 70 0\n");
+    boot.node.write("/proc/70/loginuid", "0");
+    boot.write_cluster_log(&[
+        (0, "pvedaemon", "monitor@pve", "successful auth for user 'monitor@pve'"),
+        (0, "pvedaemon", "backup@pve!job", "starting task UPID:pve2:1:vzdump"),
+        (0, "qm", "root@pam", "starting task UPID:pve2:2:qmstart"),
+        (0, "pve-ha-lrm", "root@pam", "starting task UPID:pve2:3:qmstart"),
+        (3600, "pvedaemon", "root@pam", "starting task UPID:pve2:4:vncshell"),
+    ]);
+    boot.pass_five_minutes(&[vmid]);
+    boot.await_rounds(2);
+    boot.recover(&[vmid, by_cron]);
+}
+
+#[test]
+fn a_late_start_waits_until_the_cluster_log_can_be_read() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    boot.node.write(CLUSTER_LOG, "{\n\"data\": [\n");
+    boot.pass_five_minutes(&[vmid]);
+    boot.node.lab.resume("all");
+    let line = format!("guest {vmid} waits until it is known that nothing has taken its place");
+    boot.wait_for("the doubt", |boot| boot.said().contains(&line) || boot.runs(vmid));
+    boot.await_rounds(2);
+    assert!(!boot.runs(vmid) && boot.said().contains(CLUSTER_LOG), "{}", boot.said());
+    boot.write_cluster_log(&[]);
+    boot.recover(&[vmid]);
+}
+
+/// The second guest's five minutes are not over, so the service is still running.
+#[test]
+fn the_command_takes_all_guests_over_beside_the_service() {
+    let mut boot = Boot::with_short_checks();
+    let (first, second) = (boot.guest("order=1,up=0"), boot.guest_with_script("order=2,up=0", ""));
+    boot.miss_ceph(&[first, second], &[]);
+    boot.log_in();
+    boot.pass_five_minutes(&[first]);
+    boot.wait_for("the mail", |boot| boot.mails().contains(COMMAND));
+    let said = boot.start_all_and_recover(&[first, second]);
+    assert!(said.contains("the service starts these guests"), "{said}");
+    assert_eq!(boot.started(), [first, second]);
+}
+
+#[test]
+fn a_guest_of_ha_is_not_handed_back_until_the_person_asks() {
+    let mut boot = Boot::with_short_checks();
+    boot.node.append("/etc/rbd-preflight/config.yaml", "deadline: 6\n");
+    let unit = "/etc/systemd/system/multi-user.target.wants/rbd-preflight-late-start.service";
+    boot.node.write(unit, "");
+    let vmid = boot.guest("order=1,up=0");
+    boot.node.write(&format!("/fakes.fail/{vmid}"), "2\nstart failed: got timeout\n");
+    given_up(&mut boot, "vm", vmid);
+    boot.log_in();
+    boot.pass_five_minutes(&[vmid]);
+    boot.await_end();
+
+    // HA had another try left. That must not begin a new outage, with five new minutes.
+    let status = "/etc/pve/ha/manager_status";
+    let gave_up = boot.read(status);
+    boot.node.write(status, &gave_up.replace("error", "started"));
+    let mut try_of_ha = boot.command("qm", &["start", &vmid.to_string()]);
+    assert!(!try_of_ha.env("FAKE_HA", "1").output().unwrap().status.success());
+    assert!(!boot.read("/fakes.log").contains("systemctl start --no-block"));
+    assert!(in_one_line(&boot.check_all()).contains("now waits for a person"));
+
+    let command = boot.command(&program(), &["start", "--all", "--onboot", "--yes"]);
+    boot.begin(command, "/service.log");
+    boot.wait_for("the guest to be taken over", Boot::is_awaited);
+    boot.node.write(status, &gave_up);
+    boot.recover(&[vmid]);
+    assert!(boot.said().contains("handed back to HA"), "{}", boot.said());
+}
+
+/// The package is upgraded while the guest waits.
+#[test]
+fn a_ledger_of_the_last_release_gets_its_record_when_it_is_opened() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    let zero = json!({ "secs": 0, "nanos": 0 });
+    let entry = |state| json!({ "episode": zero, "by_person": false, "state": state });
+    let waiting = json!({ "disks": { "Away": "" }, "since": zero, "asked": null, "failures": 0 });
+    let closed = json!({ "closure": { "Rival": 7002 }, "is_reported": true });
+    let old = json!({
+        "entries": {
+            vmid.to_string(): entry(json!({ "Waiting": waiting })),
+            "7001": entry(json!({ "Closed": closed })),
+        },
+        "is_open": true, "is_past_boot": false, "is_start_all_over": true, "asked": null,
+        "bulk_starts": [], "waiting_since": null, "is_mailed": false, "earlier_mounts": {},
+    });
+    boot.edit_ledger(|ledger| *ledger = old);
+    boot.await_rounds(1);
+    boot.node.vm(7003, "name: restored\n");
+    boot.assert_left_to_person(vmid, "guest 7003 is new");
+}
