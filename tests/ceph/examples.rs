@@ -142,7 +142,7 @@ fn the_examples_of_the_usage_are_what_comes_out() {
         .map(|(words, ran)| format!("# rbd-preflight {words}\n{}", ran.stdout))
         .collect();
     let shown = shown.replace(node.path("/").to_str().unwrap(), "/");
-    assert_shown(&["docs/usage.md"], &shown);
+    assert_shown(&["docs/commands.md"], &shown);
 }
 
 /// Closes every object in the schema, so that unknown properties are errors. The published schema

@@ -394,7 +394,7 @@ fn metrics_of_a_rehearsal_are_numbers_with_labels() {
     crate::fleet::are_samples(&ran.stdout);
 }
 
-/// The example in docs/usage.md has three nodes: one has a storage that the others lack, one lacks
+/// The example in docs/commands.md has three nodes: one has a storage that the others lack, one lacks
 /// the snippet, and one lacks rbd-preflight.
 #[test]
 fn the_documented_table_is_what_comes_out() {
@@ -435,7 +435,7 @@ fn the_documented_table_is_what_comes_out() {
     let ran = pair.run(["rehearse"]);
     assert_eq!(ran.code, 1, "{ran:?}");
     let shown = format!("# rbd-preflight rehearse\n{}", ran.stdout);
-    assert_shown(&["docs/usage.md"], &shown);
+    assert_shown(&["docs/commands.md"], &shown);
 }
 
 /// Proxmox VE reads its files as bytes, so a Latin-1 `ü` in a comment must not cause an error.

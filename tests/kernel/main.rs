@@ -42,7 +42,7 @@ fn assert_said(ran: &Ran, code: i32, words: &[&str]) {
 }
 
 /// Asserts that `shown` matches the example that contains `word` in README.md, docs/incident.md or
-/// docs/usage.md. Ignores values that vary between runs, and the order of the lines, because disks
+/// docs/hook.md. Ignores values that vary between runs, and the order of the lines, because disks
 /// are repaired in parallel.
 fn assert_documented(word: &str, shown: &str) {
     assert_eq!(lines_of(shown), lines_of(documented(word)), "the example with {word}:\n{shown}");
@@ -53,7 +53,7 @@ fn documented(word: &str) -> &'static str {
     let documents = concat!(
         include_str!("../../README.md"),
         include_str!("../../docs/incident.md"),
-        include_str!("../../docs/usage.md")
+        include_str!("../../docs/hook.md")
     );
     documents.split("```").skip(1).step_by(2).find(|block| block.contains(word)).unwrap()
 }

@@ -275,6 +275,26 @@ fn every_link_to_a_heading_leads_to_one() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
+/// Messages, man pages, units, alert rules and the dashboard send their readers to the manual.
+#[test]
+fn every_page_that_the_product_names_is_there() {
+    let named = Regex::new(r#"(?:\\"([^"]+)\\" in the manual \()?(docs/[\w/.-]+\.md)"#).unwrap();
+    let (mut pages, mut headings) = (0, 0);
+    for file in ["src", "packaging", "hooks"].iter().flat_map(|top| files_below(&path(top))) {
+        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        for found in named.captures_iter(&text) {
+            assert!(path(&found[2]).exists(), "{}: there is no {}", file.display(), &found[2]);
+            pages += 1;
+            if let Some(heading) = found.get(1) {
+                let line = format!("# {}\n", heading.as_str());
+                assert!(read(&found[2]).contains(&line), "{}: {}", file.display(), &found[0]);
+                headings += 1;
+            }
+        }
+    }
+    assert!(pages > 5 && headings > 0, "{pages} pages, {headings} headings");
+}
+
 #[test]
 fn every_man_page_that_another_one_names_is_there() {
     let directory = tempfile::tempdir().unwrap();

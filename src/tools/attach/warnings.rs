@@ -31,7 +31,7 @@ pub fn template_warning<'a>(guests: impl Iterator<Item = &'a AttachFacts>) -> Op
             "Warning: {guests} {is}. Clones inherit the hookscript, and Terraform and OpenTofu \
                 then try to delete it: with an API token the clone fails (\"only root can set \
                 'hookscript' config\"), and with a password it loses the hook. See \
-                \"Terraform\" in the manual (docs/usage.md)."
+                \"Terraform\" in the manual (docs/limits.md)."
         )
     })
 }

@@ -1,4 +1,4 @@
-//! The promises of docs/usage.md, "After a power cut", held against what really happened. Nothing
+//! The promises of docs/deferred-starts.md, held against what really happened. Nothing
 //! here reads the notes or the ledger.
 //!
 //! 1. A guest that was told "start deferred" runs in the end, unless a person objected, its pool
