@@ -130,18 +130,15 @@ fn the_first_example_is_what_comes_out() {
 }
 
 #[test]
-fn the_examples_of_the_usage_are_what_comes_out() {
+fn the_example_of_check_and_repair_is_what_comes_out() {
     let node = broken_vm();
-    let runs = [
-        ("check 516", node.run(["check", "516"])),
-        ("repair 516 --dry-run", node.run(["repair", "516", "--dry-run"])),
-        ("repair 516 --yes", node.run(["repair", "516", "--yes"])),
-    ];
-    let shown: String = runs
-        .iter()
-        .map(|(words, ran)| format!("# rbd-preflight {words}\n{}", ran.stdout))
-        .collect();
-    let shown = shown.replace(node.path("/").to_str().unwrap(), "/");
+    let check = node.run(["check", "516"]).stdout;
+    // The example has the verdict, the table of disks and the first finding.
+    let beginning = Vec::from_iter(check.split("\n\n").take(3)).join("\n\n");
+    let repair = node.run(["repair", "516", "--yes"]).stdout;
+    let shown = format!(
+        "# rbd-preflight check 516\n{beginning}\n\n…\n# rbd-preflight repair 516 --yes\n{repair}"
+    );
     assert_shown(&["docs/commands.md"], &shown);
 }
 

@@ -246,9 +246,18 @@ fn a_guest_that_was_already_stopped_is_named_and_started_by_the_tool() {
         let check = node.preflight(&format!("check {vmid}"));
         let start = format!("rbd-preflight start {vmid}");
         assert!(check.code == 3 && check.stdout.contains(&start), "{check:#?}");
-        let shown =
-            format!("# qm start 516\n{}# rbd-preflight check 516\n{}", ran.stderr, check.stdout);
-        assert_documented("node-client-blocklisted", &vm.as_documented(&shown));
+        for code in ["[not-mapped]", "[node-client-blocklisted]"] {
+            assert!(check.stdout.contains(code), "{code}: {check:#?}");
+        }
+        // The example has the verdict, and the finding that names the cure.
+        let mut paragraphs = check.stdout.split("\n\n");
+        let verdict = paragraphs.next().unwrap();
+        let finding = paragraphs.find(|it| it.contains("[cloudinit-before-hook]")).unwrap();
+        let shown = format!(
+            "# qm start 516\n{}# rbd-preflight check 516\n{verdict}\n…\n{finding}",
+            ran.stderr
+        );
+        assert_documented("[cloudinit-before-hook]", &vm.as_documented(&shown));
         node.stand_in("qm", &format!("exec {QM} \"$@\""));
         let ran = node.run(&format!("PATH=/run/lab-path:$PATH {start} --yes"));
         assert!(ran.code == 0 && ran.stdout.contains("is running, after 1 try"), "{ran:#?}");
