@@ -565,7 +565,7 @@ fn a_slow_storage_does_not_fail() {
     }
 }
 
-/// Steps 2 and 4 of docs/first-hour.md.
+/// Follows docs/first-hour.md from `mode: report` to the first repairs.
 #[test]
 fn a_guest_that_ran_before_repairs_were_turned_on_is_named_until_it_has_its_record() {
     let (node, vmid, spec) = Node::with_vm(crate::common::node::DEFAULT);
