@@ -8,7 +8,7 @@ use rbd_preflight::facts::krbd::messages;
 use rbd_preflight::rbd::findings::{Code, SafeWhen, Severity};
 use rbd_preflight::settings::{self, Settings};
 use regex::Regex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -108,7 +108,7 @@ fn the_findings_are_the_codes() {
             };
             let _ = writeln!(
                 text,
-                "| `{code}`{others} | {} | {} | {safe} |",
+                "| <a name=\"{code}\"></a>`{code}`{others} | {} | {} | {safe} |",
                 cell(code.summary()),
                 remedy_cell(code)
             );
@@ -131,16 +131,74 @@ fn the_findings_are_the_codes() {
     assert_generated("docs/findings.md", &text);
 }
 
-/// The general advice for a rejected keyring does not help with one type of key.
+/// Returns a code's general advice, followed by what only the manual says about it.
 fn remedy_cell(code: Code) -> String {
-    let remedy = cell(code.remedy());
-    if code != Code::KeyringRefusedByPve {
-        return remedy;
-    }
-    format!(
-        "{remedy}. A key of type aes256k may first need \
-         [an upgrade](when-a-guest-does-not-start.md#proxmox-ve-refuses-the-start)"
-    )
+    let mut remedy = cell(code.remedy());
+    let Some(more) = further_advice(code) else { return remedy };
+    // The program prints advice of a single step in lower case, and here a sentence follows it.
+    remedy[..1].make_ascii_uppercase();
+    format!("{remedy}. {}", cell(more))
+}
+
+/// Details for a reader who looks a code up without the output of `check` at hand.
+fn further_advice(code: Code) -> Option<&'static str> {
+    Some(match code {
+        Code::SnapshotsTooMany => "With more than 510 snapshots, `rbd map` hangs",
+        Code::DevicePathTaken => "Such a file is usually left by a `dd`",
+        Code::MappingBusy => {
+            "That may be a mount or LVM, and `check` names it. `rbd-preflight repair` unmaps \
+                the device afterwards"
+        }
+        Code::MappingOtherImage | Code::MappingReadOnly => {
+            "Let a copy or a restore finish first, and stop anything else that has the device \
+                open. The hook then unmaps it at the next start"
+        }
+        Code::OsdsSilent => {
+            "If `check` does not name an OSD, check that network instead of restarting them"
+        }
+        Code::PacketsLost => {
+            "`ping -M do -s 8972 MONITOR` tests whether the path carries an MTU of 9000"
+        }
+        Code::ClusterFull => "While an OSD is full, even deleting an image fails",
+        Code::ClusterPaused => {
+            "The command for that is `ceph osd unpause`. If the flag `nodown` is set, unset \
+                it before you look at the OSDs"
+        }
+        Code::CephConfInvalid => "A no-break space is enough to crash Ceph 16",
+        Code::KeyringUnreadable => {
+            "The guide has [the commands](when-a-guest-does-not-start.md#rewrite-a-keyring)"
+        }
+        Code::KeyringRefusedByPve => {
+            "The guide has [the commands](when-a-guest-does-not-start.md#rewrite-a-keyring). \
+                For a key of type aes256k, upgrade libpve-storage-perl to 9.1.9 or later \
+                instead, which needs Proxmox VE 9. Older versions reject every such key"
+        }
+        Code::KeyringMissing => "That is /etc/pve/priv/ceph/STORAGE.keyring",
+        Code::KeyringWithoutUser => "The `username` must not begin with `client.`",
+        Code::ClusterAuthFailed => "If cephx is turned off in the cluster, move the keyring away",
+        Code::QemuKeyMissing | Code::QemuKeyOutdated => {
+            "If `check` advises setting `keyring` in ceph.conf instead, run the command that \
+                it prints"
+        }
+        Code::StorageUnknown => "If `check` names a line of storage.cfg, correct that one",
+        Code::VolumeNameInvalid => {
+            "If the image itself has that name, first give it one like `vm-516-disk-0` with \
+                `rbd rename`, while no client has it open"
+        }
+        Code::GuestLocked => {
+            "`check` says whether that is safe. `lock: import` can stay although the import \
+                has finished, so **read the task's log before you delete the VM**"
+        }
+        Code::ShareOffline => {
+            "If the guest only has an ISO image there, you can empty the drive instead"
+        }
+        Code::ClusterNotAsked => {
+            "Make sure that you are root. If the monitors' names did not resolve in time, use \
+                their addresses, or add the names to /etc/hosts. If the monitors answer but the \
+                login does not finish, look for malformed mon caps of the storage's user"
+        }
+        _ => return None,
+    })
 }
 
 /// Most advice is safe at any time, so the tables only show the exceptions.
@@ -248,7 +306,7 @@ fn every_link_leads_to_a_file() {
     }
 }
 
-/// Returns the anchors that GitHub gives to a document's headings.
+/// Returns the anchors that GitHub gives to a document's headings, and those that it names itself.
 fn anchors(document: &str) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
     let prose: String = document.split("```").step_by(2).collect();
@@ -257,6 +315,8 @@ fn anchors(document: &str) -> BTreeSet<String> {
         anchor.retain(|c| c.is_alphanumeric() || c == '-' || c == '_');
         anchors.insert(anchor);
     }
+    let named = Regex::new(r#"<a name="([^"]+)">"#).unwrap();
+    anchors.extend(named.captures_iter(&prose).map(|found| found[1].to_owned()));
     anchors
 }
 
@@ -264,10 +324,13 @@ fn anchors(document: &str) -> BTreeSet<String> {
 fn every_link_to_a_heading_leads_to_one() {
     let link = Regex::new(r"\]\(([^)#:]*)#([^)]+)\)").unwrap();
     let mut broken = Vec::new();
+    let mut known = BTreeMap::new();
     for (name, text) in documents() {
         for (_, [page, anchor]) in link.captures_iter(&text).map(|found| found.extract()) {
             let file = if page.is_empty() { path(&name) } else { path(&name).with_file_name(page) };
-            if !anchors(&std::fs::read_to_string(file).unwrap_or_default()).contains(anchor) {
+            let of_page =
+                |file: &PathBuf| anchors(&std::fs::read_to_string(file).unwrap_or_default());
+            if !known.entry(file).or_insert_with_key(of_page).contains(anchor) {
                 broken.push(format!("{name}: {page}#{anchor}"));
             }
         }
@@ -376,6 +439,19 @@ fn the_guide_has_every_code_that_stops_a_start() {
             "{GUIDE} does not say what to do about {code}"
         );
     }
+}
+
+#[test]
+fn a_linked_code_leads_to_its_own_row() {
+    let link = Regex::new(r"\[`([a-z-]+)`\]\(findings\.md#([^)]+)\)").unwrap();
+    let mut seen = 0;
+    for (name, text) in documents() {
+        for (_, [code, anchor]) in link.captures_iter(&text).map(|found| found.extract()) {
+            assert_eq!(code, anchor, "{name}");
+            seen += 1;
+        }
+    }
+    assert!(seen > 100, "only {seen} codes are linked");
 }
 
 #[test]
