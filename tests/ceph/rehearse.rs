@@ -394,8 +394,8 @@ fn metrics_of_a_rehearsal_are_numbers_with_labels() {
     crate::fleet::are_samples(&ran.stdout);
 }
 
-/// The example in docs/commands.md has three nodes: one has a storage that the others lack, one lacks
-/// the snippet, and one lacks rbd-preflight.
+/// The example in docs/commands.md has three nodes: one has a storage that the others lack, one
+/// lacks the snippet, and one lacks rbd-preflight.
 #[test]
 fn the_documented_table_is_what_comes_out() {
     let pair = Pair::new();

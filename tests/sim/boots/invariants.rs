@@ -1,5 +1,5 @@
-//! The promises of docs/deferred-starts.md, held against what really happened. Nothing
-//! here reads the notes or the ledger.
+//! The promises of docs/deferred-starts.md, held against what really happened. Nothing here reads
+//! the notes or the ledger.
 //!
 //! 1. A guest that was told "start deferred" runs in the end, unless a person objected, its pool
 //!    stays dead, its disk stays in use, a short `late_start` is over, or it failed three times for
