@@ -7,6 +7,7 @@
 use crate::base::reading::Failure;
 use crate::read::pve::ha::{ManagerStatus, STATUS, ServiceStatus, read_status};
 use crate::sys::root::Root;
+use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -18,6 +19,14 @@ const DATACENTER: &str = "/etc/pve/datacenter.cfg";
 const MOVING_STATES: [&str; 3] = ["migrate", "relocate", "request_start_balance"];
 /// How long to wait for the end of the manager's round.
 const ROUND: Duration = Duration::from_secs(10);
+
+/// A line of the queue that is JSON, as a migration with options is since Proxmox VE 9.3.
+#[derive(Deserialize)]
+struct JsonCommand {
+    task: String,
+    sid: String,
+    node: String,
+}
 
 /// HA's state once the manager has taken the commands in its queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -77,13 +86,20 @@ fn plans(status: ManagerStatus, queue: &str) -> HaPlans {
     let mut is_disarmed = status.disarm.is_some();
     let mut queued_moves = BTreeMap::new();
     for line in queue.lines() {
-        match Vec::from_iter(line.split_whitespace())[..] {
+        let json: Option<JsonCommand> = serde_json::from_str(line).ok();
+        let words: Vec<&str> = match &json {
+            Some(JsonCommand { task, sid, node }) => vec![task, sid, node],
+            None => line.split_whitespace().collect(),
+        };
+        match words[..] {
             ["enable-node-maintenance", node] if !is_disarmed => {
                 maintenance.extend([node.to_owned()])
             }
             ["disarm-ha", _] => is_disarmed = true,
             ["arm-ha"] => is_disarmed = false,
-            ["migrate" | "relocate", resource, target] => queued_moves.extend([(resource, target)]),
+            ["migrate" | "relocate", resource, target] => {
+                queued_moves.insert(resource.to_owned(), target.to_owned());
+            }
             // A node that is to leave maintenance mode counts as in it until it has.
             _ => {}
         }
@@ -96,8 +112,8 @@ fn plans(status: ManagerStatus, queue: &str) -> HaPlans {
             moving.insert(resource.clone(), HaMove { source, target: service.target.clone() });
         } else if service.state == "started" && !is_disarmed {
             // A queued command replaces the one that the manager has taken.
-            let queued = queued_moves.get(resource.as_str()).filter(|target| **target != source);
-            if let Some(target) = queued.copied().or(commanded_target(service)) {
+            let queued = queued_moves.get(resource).filter(|target| **target != source);
+            if let Some(target) = queued.map(String::as_str).or(commanded_target(service)) {
                 moving.insert(resource.clone(), HaMove { source, target: Some(target.to_owned()) });
             }
         }
@@ -111,10 +127,11 @@ fn plans(status: ManagerStatus, queue: &str) -> HaPlans {
     }
 }
 
-/// Returns the target of a move that the manager has taken from its queue, and has not begun.
+/// Returns the target of a move that the manager has taken from its queue, and has not begun. The
+/// move's options may follow it.
 fn commanded_target(service: &ServiceStatus) -> Option<&str> {
     match service.cmd.as_deref()? {
-        [command, target] if command == "migrate" || command == "relocate" => target.as_str(),
+        [command, target, ..] if command == "migrate" || command == "relocate" => target.as_str(),
         _ => None,
     }
 }
@@ -202,6 +219,19 @@ mod tests {
         let arrivals = read(status, "migrate vm:5 b\nmigrate vm:8 b\n").arrivals_at("b");
         assert_eq!(Vec::from_iter(arrivals.keys()), ["ct:2", "vm:1", "vm:3", "vm:4", "vm:5"]);
         assert_eq!(arrivals["vm:3"], "c");
+    }
+
+    #[test]
+    fn a_migration_with_options_is_an_arrival_too() {
+        let status = r#"{"service_status":{
+            "vm:1":{"node":"a","state":"started"},
+            "vm:2":{"node":"a","state":"started","cmd":["migrate","b",{"with-conntrack-state":1}]},
+            "ct:3":{"node":"a","state":"started","cmd":["relocate","b",{}]},
+            "vm:4":{"node":"a","state":"started"}}}"#;
+        let queue = r#"{"node":"b","options":{"online":1},"sid":"vm:1","task":"migrate"}
+            {"node":"c","options":{},"sid":"vm:4","task":"migrate"}"#;
+        let arrivals = read(status, queue).arrivals_at("b");
+        assert_eq!(Vec::from_iter(arrivals.keys()), ["ct:3", "vm:1", "vm:2"]);
     }
 
     #[test]
