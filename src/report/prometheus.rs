@@ -111,6 +111,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_key_in_a_label_is_masked() {
+        assert_eq!(escaped("AQBaWlpaWlpaWhAApaWlpaWlpaWlpaWlpaWlpQ==/vm-1"), "***/vm-1");
+    }
+
+    #[test]
     fn values_of_labels_are_escaped() {
         assert_eq!(escaped("a\"b\\c\n"), "a\\\"b\\\\c\\n");
     }

@@ -17,10 +17,9 @@ static SECRETS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
         // Mask the rest of the line: in a malformed keyring, even the setting's name can be a key.
         r"(error setting modifier for \[[^\]\n]*\] ).*",
         r"(\bval *= *).*",
-        r#"(\b(?:key|secret)["']?\s*[:=]\s*["']?)[^\s,;"'|]+"#,
-        // A key in any context: its type (le16, 1 to 3) in base64 and all that follows, if that is
-        // at least half a key long.
-        r"()A[Qgw][A-D][A-Za-z0-9+/]{17,}={0,2}",
+        r#"(\b(?:key|secret)(?:["']?\s*=|["']\s*:)\s*["']?)[^\s,;"'|]+"#,
+        // A bare colon also follows a storage's name, in a volume ID and in messages.
+        r#"(\b(?:key|secret)\s*:\s+["']?)[A-Za-z0-9+/]{16}[^\s,;"'|]*"#,
     ]
     .iter()
     .filter_map(|pattern| Regex::new(pattern).ok())
@@ -30,15 +29,14 @@ static SECRETS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
 /// Half the length of the shortest key. Its secret begins after 16 characters.
 const HALF_KEY: usize = 20;
 
-/// Returns quoted text with everything masked that may be a key, by its label or its beginning.
+/// Returns quoted text with everything masked that may be a key, by its label or its form.
 pub fn masked(text: &str) -> String {
     // A start that only quotes a name need not compile the patterns.
     if text.len() < HALF_KEY && !text.contains(['=', ':']) {
         return text.to_owned();
     }
-    SECRETS
-        .iter()
-        .fold(text.to_owned(), |text, secret| secret.replace_all(&text, "${1}***").into_owned())
+    let mask = |text: String, secret: &Regex| secret.replace_all(&text, "${1}***").into_owned();
+    without_keys(&SECRETS.iter().fold(text.to_owned(), mask))
 }
 
 /// Returns the text with its keys masked. A name that only begins like a key stays, and so does
@@ -79,8 +77,17 @@ fn find_key(word: &str, is_padded: bool) -> Option<usize> {
     word.as_bytes().windows(HALF_KEY).position(|half| {
         let lower = |at: usize| half[at].to_ascii_lowercase();
         let has_type = matches!([0, 1, 2].map(lower), [b'a', b'q' | b'g' | b'w', b'a'..=b'd']);
-        has_type && (is_padded || half[14..16].eq_ignore_ascii_case(b"AA"))
+        let is_key = has_type && (is_padded || half[14..16].eq_ignore_ascii_case(b"AA"));
+        is_key || is_encoded_twice(half) && word.len() >= SHORTEST_TWICE_ENCODED
     })
+}
+
+/// The length of the shortest key in Kubernetes' form, without its padding.
+const SHORTEST_TWICE_ENCODED: usize = 54;
+
+/// Whether a text begins like a key in Kubernetes' form, which is its base64 in base64.
+fn is_encoded_twice(text: &[u8]) -> bool {
+    matches!(text, [b'Q', b'V', b'F', b'B'..=b'E', ..] | [b'Q', b'W' | b'X', b'd', b'B'..=b'E', ..])
 }
 
 #[cfg(test)]
@@ -152,8 +159,25 @@ mod tests {
     }
 
     #[test]
+    fn a_key_in_the_form_of_kubernetes_is_masked() {
+        let twice = "QVFCYVdscGFXbHBhV2hBQXBhV2xwYVdscGFXbHBhV2xwYVdscFE9PQ==";
+        assert_eq!(without_keys(&format!("userKey: {twice}")), "userKey: ***");
+        assert_eq!(masked(&format!("line 3: {twice}")), "line 3: ***");
+    }
+
+    #[test]
+    fn a_damaged_key_is_masked_by_its_label() {
+        assert_eq!(masked(&format!("key: {}", &AES[3..])), "key: ***");
+        assert_eq!(masked(&format!(r#"{{"key": "{}"}}"#, &AES[3..])), r#"{"key": "***"}"#);
+    }
+
+    #[test]
     fn all_else_stays() {
         for text in [
+            "scsi0 is ceph-secret:vm-1-disk-0",
+            "secret:iso/WindowsServerInstaller.iso",
+            "storage ceph-key: connection refused",
+            "local:iso/AgDataCollectorInstaller.iso",
             "rbd: failed to add secret 'client.admin' to kernel",
             "rbd -p rbd --keyring=/etc/pve/priv/ceph/a.keyring -n client.admin map vm-1-disk-0",
             "auth: unable to find a keyring on /etc/ceph/ceph.client.admin.keyring: (2) No such \

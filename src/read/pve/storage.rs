@@ -142,6 +142,16 @@ impl StorageConfig {
         };
         Some(StorageRules { storage_type, content, nodes: nodes.as_deref(), disabled })
     }
+
+    /// Returns Proxmox VE's error if a storage is disabled, or is restricted to other nodes.
+    pub fn why_off(&self, id: &str, node: &str) -> Option<String> {
+        let rules = self.rules(id)?;
+        if rules.disabled {
+            return Some(format!("storage '{id}' is disabled"));
+        }
+        let is_elsewhere = rules.nodes.is_some_and(|nodes| nodes.iter().all(|name| name != node));
+        is_elsewhere.then(|| format!("storage '{id}' is not available on node '{node}'"))
+    }
 }
 
 /// The guest volume types, each with the legacy content type that covers it. `content` may list
@@ -183,6 +193,9 @@ pub fn volume_type(name: &[u8]) -> &'static str {
 /// A storage type that is built in up to Proxmox VE 8.
 const GLUSTERFS: &str = "glusterfs";
 
+/// A storage type that is built in since Proxmox VE 9.3.
+const NVMEOF: &str = "nvmeof";
+
 /// What differs between the releases of Proxmox VE's storage library.
 #[derive(Debug, Clone, Copy, Default)]
 struct StorageLibrary {
@@ -190,6 +203,8 @@ struct StorageLibrary {
     knows_types: Option<bool>,
     /// Whether it is known to have no plugin for GlusterFS.
     lacks_glusterfs: bool,
+    /// Whether it is known to have no plugin for NVMe over Fabrics.
+    lacks_nvmeof: bool,
 }
 
 impl StorageLibrary {
@@ -204,6 +219,7 @@ impl StorageLibrary {
         Self {
             knows_types: version.map(|version| version >= WITH_TYPES),
             lacks_glusterfs: !lossy(&source).contains("GlusterfsPlugin"),
+            lacks_nvmeof: !lossy(&source).contains("NVMeOFPlugin"),
         }
     }
 }
@@ -221,7 +237,7 @@ pub fn load(root: &Root) -> Result<StorageConfig, Failure> {
         failure
     })?;
     let text = String::from_utf8_lossy(&bytes);
-    let release_matters = volume_types().chain([GLUSTERFS]).any(|word| text.contains(word));
+    let release_matters = volume_types().chain([GLUSTERFS, NVMEOF]).any(|word| text.contains(word));
     let library =
         if release_matters { StorageLibrary::installed(root) } else { StorageLibrary::default() };
     Ok(parse_as(FILE, &bytes, library))
@@ -270,7 +286,7 @@ fn parse_as(file: &str, bytes: &[u8], library: StorageLibrary) -> StorageConfig 
                 (None, String::new())
             }
         };
-        let text = format!("Proxmox VE ignores this line: {}{why}", excerpt(trim_start(line)));
+        let text = format!("Proxmox VE ignores this line: {}{why}", shown_line(trim_start(line)));
         reader.note(number, storage.as_deref(), text);
     }
     reader.notes.sort_by_key(|note| note.line);
@@ -307,6 +323,25 @@ fn add_ignored_lines(config: &mut StorageConfig, bytes: &[u8]) {
         if would_change(section, &key, &text) {
             section.ignored_lines.insert(key, DroppedLine { line: number, text });
         }
+    }
+}
+
+/// Quotes a line that Proxmox VE ignores. Its value may be a key in any encoding, so it is only
+/// shown for a header and for the properties that hold no secret.
+fn shown_line(line: &[u8]) -> String {
+    /// No property has a longer name, and no key is shorter.
+    const LONGEST_NAME: usize = 32;
+    let (name, value) = property_meant(line);
+    let is_known = RBD_PROPERTIES.split(' ').any(|known| known == name && known != "keyring");
+    if is_known || header_meant(line).is_some() {
+        excerpt(line)
+    } else if name.len() > LONGEST_NAME {
+        "***".to_owned()
+    } else if value.is_empty() {
+        excerpt(line)
+    } else {
+        let line = lossy(line);
+        excerpt(format!("{}***", line.trim_end().trim_suffix(&*value)).as_bytes())
     }
 }
 
@@ -402,7 +437,10 @@ impl StorageReader<'_> {
     fn section(&mut self, block: Block<'_>) {
         let Block { line: number, kind: name, id, body } = block;
         if !is_storage_id(id) {
-            let text = format!("{} is not a storage ID; Proxmox VE skips the section", excerpt(id));
+            let is_type = TYPES.iter().any(|kind| kind.name == name);
+            // As in `keyring: KEY`, which only looks like a header.
+            let shown = if is_type { excerpt(id) } else { shown_line(id) };
+            let text = format!("{shown} is not a storage ID; Proxmox VE skips the section");
             // As in `rbd: "ceph"` and `rbd: ceph,`.
             let meant = lossy(id);
             let meant = meant.trim_matches(|c: char| !c.is_ascii_alphanumeric());
@@ -419,7 +457,8 @@ impl StorageReader<'_> {
             return;
         }
         let is_gone = name == GLUSTERFS && self.library.lacks_glusterfs;
-        let Some(kind) = TYPES.iter().find(|kind| kind.name == name && !is_gone) else {
+        let is_lacking = is_gone || name == NVMEOF && self.library.lacks_nvmeof;
+        let Some(kind) = TYPES.iter().find(|kind| kind.name == name && !is_lacking) else {
             let why = format!(
                 "its type {} is not built in, and needs a plugin",
                 excerpt(name.as_bytes())
@@ -472,7 +511,7 @@ impl StorageReader<'_> {
             if dropped.unknown_choice {
                 newer_content = value;
             }
-            let what = format!("{} of the storage {id}", excerpt(name));
+            let what = format!("{} of the storage {id}", shown_line(name));
             self.note_dropped(number, id, &what, &dropped);
         }
         if let Some(value) = newer_content {
@@ -512,7 +551,8 @@ impl StorageReader<'_> {
 /// as a header that Proxmox VE does not recognize.
 fn no_property(id: &str, line: &[u8]) -> (String, String) {
     let Some((_, storage)) = header_meant(line) else {
-        let text = format!("Proxmox VE ignores this line in the section {id}: `{}`", excerpt(line));
+        let text =
+            format!("Proxmox VE ignores this line in the section {id}: `{}`", shown_line(line));
         return (id.to_owned(), text);
     };
     let windows =
@@ -570,7 +610,7 @@ const GUESTS: &[&str] = &["images", "rootdir"];
 const IMAGES: &[&str] = &["images"];
 
 /// `PVE::Storage`'s own plugins, their `plugindata` and the `fixed` of their `options`.
-static TYPES: [Type; 15] = [
+static TYPES: [Type; 16] = [
     kind("dir", FILES_OR_NONE, GUESTS, &[("path", is_path)]),
     kind("btrfs", FILES_OR_NONE, GUESTS, &[("path", is_path)]),
     kind("nfs", FILES, IMAGES, &[("server", is_server), ("export", is_path)]),
@@ -599,6 +639,7 @@ static TYPES: [Type; 15] = [
     ),
     kind("iscsi", &["images", "none"], IMAGES, &[("portal", is_portal), ("target", any)]),
     kind("iscsidirect", &["images", "none"], IMAGES, &[("portal", is_portal), ("target", any)]),
+    kind(NVMEOF, &["images", "none"], IMAGES, &[("subsysnqn", any)]),
     kind("rbd", GUESTS, IMAGES, &[]),
     kind("pbs", &["backup", "none"], &["backup"], &[("server", is_server), ("datastore", any)]),
     kind("esxi", &["import"], &["import"], &[("server", is_server), ("username", any)]),
@@ -845,6 +886,43 @@ mod tests {
 
     fn only(properties: &str) -> RbdStorage {
         config(&format!("rbd: ceph\n\t{}\n", properties.replace('|', "\n\t"))).rbd.remove(0)
+    }
+
+    #[test]
+    fn nvmeof_is_built_in_where_the_library_has_it() {
+        let text = "nvmeof: fast\n\tsubsysnqn nqn.2014-08.org.example:a\n\tportals 127.0.0.9\n";
+        for (library, is_built_in) in [("use PVE::Storage::NVMeOFPlugin;\n", true), ("", false)] {
+            let files =
+                [("/etc/pve/storage.cfg", text), ("/usr/share/perl5/PVE/Storage.pm", library)];
+            let config = load(&tree(&files).1).unwrap();
+            assert_eq!(config.others.get("fast").is_some_and(|it| it.shared), is_built_in);
+            assert_eq!(config.notes.is_empty(), is_built_in, "{:?}", config.notes);
+        }
+    }
+
+    #[test]
+    fn the_value_of_an_unknown_option_is_never_quoted() {
+        for value in [
+            "QVFCYVdscGFXbHBhV2hBQXBhV2xwYVdscGFXbHBhV2xwUT09Cg==",
+            "0123456789abcdef".repeat(3).as_str(),
+        ] {
+            for line in [
+                "\tkeyring=",
+                "\tkeyring:",
+                "\tuserKey=",
+                "keyring ",
+                "\nkeyring=",
+                "\nkey: ",
+                "\t",
+            ] {
+                let notes = config(&format!("rbd: ceph\n\tpool p\n{line}{value}\n")).notes;
+                assert_eq!(notes.len(), 1, "{line}");
+                assert!(!notes[0].text.contains(&value[8..24]), "{line}: {}", notes[0].text);
+            }
+        }
+        let notes = config("rbd: ceph\n\tpool=team\n\tkeyring=short\n").notes;
+        assert!(notes[0].text.contains("pool=team"), "{notes:?}");
+        assert!(notes[1].text.contains("keyring=*** of the storage ceph"), "{notes:?}");
     }
 
     #[test]
