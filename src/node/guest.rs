@@ -91,6 +91,10 @@ impl<P: FnMut(RunEvent<'_>)> GuestWorld for RealGuest<'_, P> {
         shutdown::delay_shutdown()
     }
 
+    fn finish_rebuild_first(&self, image: Spec) -> impl Sized {
+        shutdown::finish_first(format!("the rebuild of the object map of {image}"))
+    }
+
     fn is_ending(&self) -> bool {
         shutdown::has_begun()
     }

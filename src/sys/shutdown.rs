@@ -9,13 +9,16 @@ use crate::sys::syscalls;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 static BEGUN: AtomicBool = AtomicBool::new(false);
 static AT_WORK: AtomicUsize = AtomicUsize::new(0);
 static ENDED_BY: Mutex<Option<ThreadId>> = Mutex::new(None);
+/// What is finished before a signal ends the process, however long it takes.
+static FINISHED_FIRST: Mutex<Option<String>> = Mutex::new(None);
+const POLL: Duration = Duration::from_millis(10);
 
 /// Begins the shutdown: no new work starts, and interruptible commands are killed.
 pub fn begin() {
@@ -43,7 +46,40 @@ impl Drop for ShutdownGuard {
 
 /// Waits at most `limit` for the changes in progress to finish.
 pub fn await_work(limit: Duration) {
-    until(limit, Duration::from_millis(10), || AT_WORK.load(Ordering::SeqCst) == 0);
+    until(limit, POLL, || AT_WORK.load(Ordering::SeqCst) == 0);
+}
+
+/// A guard for long work that has its own time limits. A signal does not cut it off.
+#[must_use = "the work may be cut off as soon as this is dropped"]
+pub struct FinishGuard(());
+
+/// `work` is how the message after a signal names it. There is one such guard at a time.
+pub fn finish_first(work: String) -> FinishGuard {
+    *finished_first() = Some(work);
+    FinishGuard(())
+}
+
+impl Drop for FinishGuard {
+    fn drop(&mut self) {
+        *finished_first() = None;
+    }
+}
+
+fn finished_first() -> MutexGuard<'static, Option<String>> {
+    FINISHED_FIRST.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Whether interruptible commands are to be killed now.
+pub fn cuts_off() -> bool {
+    has_begun() && finished_first().is_none()
+}
+
+fn await_long_work() {
+    let Some(work) = finished_first().clone() else { return };
+    errln!("rbd-preflight: interrupted, but it finishes {work} first");
+    while finished_first().is_some() {
+        thread::sleep(POLL);
+    }
 }
 
 /// Makes this thread the one that exits the process. Blocks forever if another thread was first.
@@ -71,6 +107,7 @@ pub fn on_signal(clean_up: fn()) {
             let Some(signal) = signals.forever().next() else { return };
             begin();
             claim();
+            await_long_work();
             clean_up();
             syscalls::die_of(signal)
         };

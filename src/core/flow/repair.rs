@@ -33,7 +33,7 @@ use crate::plan::change_source::{ChangeSource, RepairFindings, allow_now};
 use crate::plan::earlier_reasons::{EarlierReasons, postpone_repair};
 use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::order::{plan, until_next_survey};
-use crate::plan::urgency::{self, Urgency, put_back};
+use crate::plan::urgency::{self, Urgency, empties_object_map, put_back, refills_object_map};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, is_same_image};
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
@@ -489,6 +489,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         let disables_features = planned.iter().any(|action| put_back(planned, action).is_some());
         let _signals = if disables_features { Some(world.hold_signals()) } else { None };
         let mut failed: Vec<Action> = Vec::new();
+        // A reset empties the object map, and a later snapshot would inherit the empty one.
+        let mut owed_rebuild = None;
         for mut actions in batches(planned) {
             // Later changes to an image assume that the earlier ones succeeded.
             actions.retain(|action| !failed.iter().any(|other| is_same_image(other, action)));
@@ -497,7 +499,18 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 Some(basis) => basis.urgency_of(first, &check.changes),
                 None => Urgency::Required(Duration::ZERO),
             };
-            if urgency != Urgency::Owed && !self.may_change() {
+            if first.is_map() {
+                owed_rebuild = None;
+            }
+            owed_rebuild.take_if(|(reset, _)| !is_same_image(reset, first));
+            if empties_object_map(planned, first) {
+                let guard = world.finish_rebuild_first(first.target.spec.clone());
+                owed_rebuild = Some((first.clone(), guard));
+            }
+            let is_due = urgency == Urgency::Owed
+                || refills_object_map(&check.changes, first)
+                    && self.deadlines.has_time(world.now());
+            if !is_due && !self.may_change() {
                 continue;
             }
             self.pause_before_retry(&actions, urgency, &check.changes);

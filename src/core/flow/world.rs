@@ -105,6 +105,9 @@ pub trait GuestWorld: Clock {
 
     /// Until the result is dropped, only SIGKILL ends the process.
     fn hold_signals(&self) -> impl Sized;
+    /// Until the result is dropped, a signal does not cut off the rebuild of this image's object
+    /// map either, however long that takes.
+    fn finish_rebuild_first(&self, _image: Spec) -> impl Sized {}
     /// Whether a signal or the watchdog is ending the process.
     fn is_ending(&self) -> bool;
     fn new_run_id(&self) -> RunId;

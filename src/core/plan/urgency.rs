@@ -41,7 +41,7 @@ pub fn urgency(
         return Urgency::Reset(rebuilds.fold(Duration::ZERO, Duration::saturating_add));
     }
     // A later snapshot would inherit the map that this run has emptied.
-    let refills_map = action.may_take_long() && was_reset(history, action);
+    let refills_map = refills_object_map(history, action);
     if refills_map || is_owed(survey, action) || action.is_invalidation() {
         return Urgency::Required(Duration::ZERO);
     }
@@ -79,9 +79,16 @@ pub fn put_back(planned: &[Action], action: &Action) -> Option<Features> {
     })
 }
 
-/// Whether these changes have turned exclusive-lock off on the image that `action` is for.
-fn was_reset(history: &[ActionReport], action: &Action) -> bool {
-    history.iter().any(|report| has_begun_reset(report) && is_same_image(&report.action, action))
+/// Whether a change begins a reset of features, after which the plan rebuilds an object map.
+pub fn empties_object_map(planned: &[Action], action: &Action) -> bool {
+    put_back(planned, action).is_some()
+        && planned.iter().any(|other| other.may_take_long() && is_same_image(other, action))
+}
+
+/// Whether a change rebuilds an object map that one of the changes in `history` has emptied.
+pub fn refills_object_map(history: &[ActionReport], action: &Action) -> bool {
+    let is_reset = |it: &ActionReport| has_begun_reset(it) && is_same_image(&it.action, action);
+    action.may_take_long() && history.iter().any(is_reset)
 }
 
 /// Whether a change has turned exclusive-lock off, which only a reset of features does before a

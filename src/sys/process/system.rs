@@ -57,7 +57,7 @@ impl Runner for System {
         let mut output = Output::default();
         let deadline =
             started.checked_add(command.deadline).unwrap_or(started + Duration::from_hours(24));
-        let cut_off = || command.can_be_cut_off && shutdown::has_begun();
+        let cut_off = || command.can_be_cut_off && shutdown::cuts_off();
         let mut ended = group.collect(&events, &mut output, watch, (deadline, &cut_off))?;
         let timed_out = ended.is_none();
         let is_interrupted = cut_off() && Instant::now() < deadline;

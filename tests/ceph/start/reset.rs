@@ -3,7 +3,7 @@
 use crate::common::fault::Spoiled;
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{HANG, Lab, executable, succeed, wait_until};
-use crate::unfinished::{start, start_by};
+use crate::unfinished::{all_there, start, start_by};
 use std::process::Command;
 
 /// A VM whose starts all fail at its disk, which has data and a valid object map.
@@ -122,4 +122,29 @@ fn a_disk_that_was_reset_before_a_wait_is_not_said_to_be_left_alone() {
     });
     assert!(ran.code == 4 && ran.stdout.contains("checking again"), "{ran:#?}");
     assert!(!ran.stdout.contains("is not reset"), "{ran:#?}");
+}
+
+/// Otherwise the snapshot would inherit an empty map, and the disk read zeros after the rollback.
+#[test]
+fn a_signal_lets_the_rebuild_after_a_reset_finish() {
+    for (signal, when) in
+        [("INT", "object-map rebuild"), ("TERM", "feature disable"), ("HUP", "feature enable")]
+    {
+        let vm = Vm::on(Lab::shared(), "2M");
+        let rbd = format!(
+            "#!/bin/sh\ncase $* in *'{when}'*) kill -{signal} $PPID; sleep 1; esac\n\
+                exec /usr/bin/rbd \"$@\"\n"
+        );
+        executable(&vm.node.path("/bin/rbd"), &rbd);
+        let ran = start_by(&vm.node, vm.vmid, "600", 9, |_| ());
+        assert!(all_there(&vm.node, &vm.spec) && vm.node.flags(&vm.spec).is_empty(), "{ran:#?}");
+        assert!(ran.code == -1 && ran.stderr.contains("finishes the rebuild"), "{ran:#?}");
+        let calls = std::fs::read_to_string(vm.node.path("/fakes.log")).unwrap();
+        assert_eq!(calls.matches("qm start").count(), 1, "no start follows the signal: {calls}");
+
+        vm.snap("create");
+        vm.node.lab.rbd(&["object-map", "rebuild", "--no-progress", &vm.spec]);
+        vm.snap("rollback");
+        vm.qemu_io(&["write 0 4k", "read -P 7 1M 64k"]);
+    }
 }

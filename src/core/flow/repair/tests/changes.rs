@@ -88,6 +88,23 @@ fn no_change_is_begun_while_the_process_ends_or_after_the_time_for_changes() {
 }
 
 #[test]
+fn while_the_process_ends_only_a_map_that_its_reset_has_emptied_is_rebuilt() {
+    let policy = before_start();
+    let reset = action("a", Change::DisableFeatures { features: Features::EXCLUSIVE_LOCK });
+    let is_tried = |image: &str, spent: Duration| {
+        let world = Scripted { is_ending: true, ..Scripted::always(sample_survey()) };
+        let mut run = world.new_run(&policy);
+        world.sleep(spent);
+        let changes = vec![ActionReport::new(reset.clone(), ActionResult::done())];
+        let mut check = CheckProgress { changes, ..CheckProgress::default() };
+        run.carry_out(&[action(image, REBUILD)], &RepairFindings(&policy), None, &mut check);
+        check.changes.len() > 1
+    };
+    assert!(is_tried("a", Duration::ZERO));
+    assert!(!is_tried("b", Duration::ZERO) && !is_tried("a", policy.settings.deadline));
+}
+
+#[test]
 fn a_change_without_time_is_left_to_repair_unless_it_is_a_reset() {
     let report = |urgency| {
         let (world, policy) = (Scripted::always(sample_survey()), before_start());
