@@ -4,6 +4,7 @@ use super::*;
 use crate::change::own_maps::tests::{UNMAPPED, node_with_own_map};
 use crate::change::tests::node;
 use crate::sys::time::now;
+use crate::testing::fake_qemu::FakeQemu;
 use crate::testing::own_process::{in_own_process, output_of_own_process};
 use crate::testing::{HANG, put, quorate_node, wait_until};
 use std::sync::mpsc::channel;
@@ -107,6 +108,8 @@ fn a_guest_with_the_same_disk_stops_only_a_start_that_has_waited_and_may_be_refu
         ending.refusal_for_other_guest()
     };
     let (start, long_ago) = (Fallback::Start(OnError::Allow), Duration::ZERO);
+    assert_eq!(refusal(start, long_ago), None, "the other guest has stopped again");
+    let _running = FakeQemu::start(&root, 517);
     assert_eq!(refusal(start, long_ago), Some(Exit::Refused));
     assert_eq!(refusal(start, since_boot() + HANG), None, "the script's answer is fresh");
     assert_eq!(refusal(Fallback::Report, long_ago), None);
