@@ -15,7 +15,7 @@
       vars:
         rbd_preflight_left_out: "{{ rbd_preflight_members.stdout_lines | map('regex_replace', ' .*', '') | difference(groups.nodes) | difference(rbd_preflight_without | default([])) }}"
     - name: See under which names it will be asked for
-      ansible.builtin.script: ../on-node wanted {{ rbd_preflight_storage | default('local') | quote }}
+      ansible.builtin.script: ../on-node wanted {{ rbd_preflight_storage | default('') | quote }}
       register: rbd_preflight_files
       changed_when: false
       check_mode: false
@@ -29,7 +29,7 @@
     - ansible.builtin.import_tasks: tasks/nobody-lost.yml
     # Each node is tried: its guests are of no other node's concern.
     - name: Attach this node's guests
-      ansible.builtin.script: ../on-node {{ '--dry-run' if ansible_check_mode else '' }} attach {{ rbd_preflight_storage | default('local') | quote }}
+      ansible.builtin.script: ../on-node {{ '--dry-run' if ansible_check_mode else '' }} attach {{ rbd_preflight_storage | default('') | quote }}
       register: rbd_preflight_step
       changed_when: rbd_preflight_step.stdout is search('changed:|would:')
       check_mode: false

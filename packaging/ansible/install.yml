@@ -27,7 +27,7 @@
   tasks:
     - ansible.builtin.import_tasks: tasks/nobody-lost.yml
     - name: See under which names it is asked for
-      ansible.builtin.script: ../on-node asked {{ rbd_preflight_storage | default('local') | quote }}
+      ansible.builtin.script: ../on-node asked {{ rbd_preflight_storage | default('') | quote }}
       register: rbd_preflight_files
       changed_when: false
       check_mode: false

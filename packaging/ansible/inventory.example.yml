@@ -9,6 +9,7 @@ nodes:
     # Built by packaging/build-deb; a path on this machine, seen from the playbooks.
     rbd_preflight_deb: ../../target/debian/rbd-preflight_0.3.8_amd64.deb
     # The storage for the snippet: a directory that every node has, even while Ceph is down.
-    rbd_preflight_storage: local
+    # Empty for the one that `rbd-preflight attach` chooses, which is usually local.
+    rbd_preflight_storage: ""
     # Nodes that are left out although they are of the cluster: guests that are attached do not start there.
     rbd_preflight_without: []

@@ -6,7 +6,6 @@ use crate::diagnose::safety::HARMLESS_LOCKS;
 use crate::facts::outage::Outage;
 use crate::facts::pve::config_lock;
 use crate::facts::pve::guest::{Guest, RbdDriver};
-use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::Survey;
 use crate::flow::world::SurveyLimits;
 use crate::journal::Intent;
@@ -17,8 +16,8 @@ use crate::read::gather::{GuestSurveyOptions, resurvey_node, survey_guest};
 use crate::read::pve::active_tasks::TasksBeforeSurvey;
 use crate::read::pve::load::{PinnedConfig, load};
 use crate::read::pve::start_trigger::is_below_ha;
-use crate::read::pve::storage::{self, StorageConfig};
-use crate::read::pve::{cluster_tasks, snippet};
+use crate::read::pve::storage;
+use crate::read::pve::{cluster_tasks, hookscript};
 use crate::read::settings::{load_settings, warn_of};
 use crate::read::{exclusive_open, krbd};
 use crate::settings::policy::Policy;
@@ -101,7 +100,12 @@ impl GuestSession {
     /// Why Proxmox VE refuses every start of the guest because of its hookscript.
     pub fn hookscript_refuses(&self) -> Option<String> {
         let storages = storage::load(&self.root).ok()?;
-        hookscript_refusal(&self.root, &storages, self.guest.hookscript.as_deref()?)
+        hookscript::refusal(
+            &self.root,
+            &storages,
+            &self.guest.node,
+            self.guest.hookscript.as_deref()?,
+        )
     }
 
     /// Reads the guest and all its images, in at most `limit`. It does not wait for /etc/pve, but
@@ -229,17 +233,6 @@ impl GuestSession {
 
 pub fn guest(root: &Root, vmid: u32) -> Result<Guest> {
     Ok(load(root, vmid)?.0)
-}
-
-/// Returns Proxmox VE's error if this hookscript, or the one that it calls, cannot be run. Returns
-/// `None` if both can, or if only the storage plugin can tell.
-fn hookscript_refusal(root: &Root, storages: &StorageConfig, volid: &str) -> Option<String> {
-    let check = |volid: &str| match snippet::path(storages, volid) {
-        Err(_) if snippet::is_on_plugin(storages, volid) => Ok(()),
-        path => snippet::check(root, &path?, volid),
-    };
-    let own_script = ours(volid).and_then(|ours| ours.own_script);
-    check(volid).and_then(|()| own_script.map_or(Ok(()), |own_script| check(&own_script))).err()
 }
 
 /// The journal's record of a change that is about to be made for a guest.

@@ -355,9 +355,10 @@ pub struct Attach {
     #[command(flatten)]
     pub guests: GuestArguments,
     /// The storage for the snippet. It has to be a directory that every node has, even while Ceph
-    /// is down
-    #[arg(long, value_name = "STORAGE", default_value = "local")]
-    pub storage: String,
+    /// is down. The default is `local`, or if that is disabled, another storage that is enabled on
+    /// all nodes and is not shared
+    #[arg(long, value_name = "STORAGE")]
+    pub storage: Option<String>,
     /// Attach even if a node lacks the program or the snippet; without the snippet, attached guests
     /// do not start on that node
     #[arg(long)]

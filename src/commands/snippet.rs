@@ -6,8 +6,11 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::pve::our_snippet::NAME;
 use crate::facts::pve::snippet::parse;
 use crate::rbd::findings::Advice;
+use crate::read::pve::hookscript::activates_storage;
+use crate::read::pve::node::node_name;
 use crate::read::pve::our_snippet::{NOT_RELEASED, is_ours, is_released};
 use crate::read::pve::snippet;
+use crate::read::pve::snippet_storage::{LOCAL, default_storage, why_off_somewhere};
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::sys::root::Root;
 use anyhow::{Context, Result, bail};
@@ -35,28 +38,50 @@ pub struct SnippetPlace {
     pub mount_point: Option<String>,
 }
 
-impl SnippetPlace {
-    /// Returns the snippet's location on a storage, and a warning if that is a network storage.
-    pub fn on(storages: &StorageConfig, storage: &str) -> Result<(Self, Option<String>)> {
+/// The storage that `attach` puts the snippet on.
+pub struct ChosenStorage {
+    pub place: SnippetPlace,
+    /// What speaks against it.
+    pub warnings: Vec<String>,
+    /// Why no guest may be attached there: the installed Proxmox VE would not start it.
+    pub refusal: Option<String>,
+}
+
+impl ChosenStorage {
+    /// Takes the storage that the administrator has `named`, or else the default one.
+    pub fn choose(root: &Root, storages: &StorageConfig, named: Option<&str>) -> Result<Self> {
+        let default = default_storage(root, storages);
+        let storage = named.or(default.as_deref()).unwrap_or(LOCAL);
         let volid = format!("{storage}:snippets/{NAME}");
-        let place = Self::of(storages, &volid).map_err(|why| {
-            ExitCodeError::error(
-                Exit::Usage,
-                format!("{why}; `local` is a directory on every node"),
-            )
-        })?;
-        let rules = storages.rules(storage);
-        let kind = rules.map_or_default(|rules| rules.storage_type);
-        let warning = matches!(kind, "cephfs" | "nfs" | "cifs").then(|| {
+        let instead = match &default {
+            Some(other) => format!("`--storage {other}` is a directory on every node."),
+            None => format!(
+                "No directory storage is enabled on all nodes without being shared. {}.",
+                Advice::EnableStorage { storage: LOCAL.to_owned() }.text()
+            ),
+        };
+        let place = SnippetPlace::of(storages, &volid)
+            .map_err(|why| ExitCodeError::error(Exit::Usage, format!("{why}. {instead}")))?;
+        let kind = storages.rules(storage).map_or_default(|rules| rules.storage_type);
+        let of_network = matches!(kind, "cephfs" | "nfs" | "cifs").then(|| {
             format!(
-                "{storage} is a network storage ({kind}): while it is not mounted, Proxmox VE \
-                    starts none of the attached guests (\"script '{volid}' does not exist\"). \
-                    `--storage local` does not depend on a network."
+                "{storage} is a network storage ({kind}): while it is not available, Proxmox VE \
+                    starts none of the attached guests. {instead}"
             )
         });
-        Ok((place, warning))
+        let of_off = why_off_somewhere(root, storages, storage).map(|why| {
+            format!(
+                "Warning: {why}. Proxmox VE 9.3 and later start no guest whose hookscript is on \
+                    such a storage. {instead}"
+            )
+        });
+        let off_here = storages.why_off(storage, &node_name(root)?);
+        let refusal = off_here.filter(|_| activates_storage(root) != Ok(false));
+        Ok(Self { place, warnings: of_network.into_iter().chain(of_off).collect(), refusal })
     }
+}
 
+impl SnippetPlace {
     /// Returns the snippet's location for one of its volume IDs.
     pub fn of(storages: &StorageConfig, volid: &str) -> Result<Self> {
         let path = snippet::path(storages, volid).map_err(anyhow::Error::msg)?;

@@ -24,6 +24,8 @@ pub enum DelegatedTask {
     StartDeferredStartService,
     /// Loads the kernel's rbd module.
     LoadModule,
+    /// Has Proxmox VE activate a storage, which mounts a share. Listing its content does that.
+    ActivateStorage { storage: String },
     /// Hands a mail with its headers to this node's mail transfer agent.
     SendMail { text: String },
     /// Asks another node whether it has the program, in one of `folders`, and the snippet's

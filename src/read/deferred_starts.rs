@@ -24,6 +24,7 @@ use crate::read::pve::node::{
 use crate::read::pve::start_trigger::BULK_START;
 use crate::read::pve::storage::StorageConfig;
 use crate::read::pve::task_log::Tasks;
+use crate::read::pve::vm_setting;
 use crate::read::pve::{guest, io_error_status, storage};
 use crate::read::terminals::read_terminals;
 use crate::sys::boot::is_going_down;
@@ -206,11 +207,9 @@ fn container_of(directory: &str) -> Option<u32> {
     directory.strip_prefix("/var/lib/lxc/")?.split('/').next()?.parse().ok()
 }
 
-/// `startup: order=2,up=30`, or `startup: 2,up=30`.
 fn startup_order(root: &Root, file: &GuestFile) -> Option<u32> {
     let config = parse_config(file.kind, &file.file, &file.read(root).ok()?);
-    let startup = String::from_utf8_lossy(&config.main.last("startup")?.value).into_owned();
-    startup.split(',').find_map(|part| part.trim_prefix("order=").parse().ok())
+    vm_setting::startup_order(config.main.setting(file.kind, "startup")?).flatten()
 }
 
 pub fn read_units(root: &Root) -> Result<Units> {

@@ -14,6 +14,7 @@ pub mod keyring;
 pub mod krbd;
 mod krbd_map_options;
 pub mod lost_watch;
+pub mod migrations;
 pub mod node_addresses;
 mod open_failure_causes;
 mod open_purpose;

@@ -1,9 +1,11 @@
 //! Tests `attach`, `detach` and guests' own scripts with the real binary and fakes of Proxmox VE's
 //! programs (`tests/fakes`).
 
+mod ignored_lines;
 mod interference;
 mod move_and_restore;
 mod own_script;
+mod script_storage;
 
 use super::advice::{guard_of, steps_of};
 use super::rescue::Guest;

@@ -841,3 +841,23 @@ fn stops_after_waiting(node: &Node, vmid: u32) -> Ran {
     assert!(ran.code == 3 && ran.stderr.contains("checking again for"), "{ran:?}");
     ran
 }
+
+#[test]
+fn monitors_that_have_moved_are_told_from_a_firewall() {
+    let (node, vmid) = node();
+    let (v2, _) = ports(&node.lab);
+    in_haste(&node);
+    monitors(&node, Some(&format!("v2:127.0.0.9:{v2}")));
+    let conf = std::fs::read_to_string(node.path(CONF)).unwrap();
+    // A section's address at which nothing answers is as old as `mon_host`, or older.
+    for (address, has_moved) in [("127.0.0.1", true), ("127.0.0.8", false)] {
+        node.write(CONF, &format!("{conf}\n[mon.new]\n\tpublic_addr = v2:{address}:{v2}\n"));
+        let report = node.check(vmid);
+        let summary = finding(&report, "cluster-unreachable")["summary"].as_str().unwrap();
+        assert_eq!(
+            summary.contains("`mon_host`") && summary.contains(address),
+            has_moved,
+            "{report:#}"
+        );
+    }
+}

@@ -45,6 +45,7 @@ mod look;
 mod manager;
 mod many;
 mod map_options;
+mod migration;
 mod mirror;
 mod misleading;
 mod moments;

@@ -2,6 +2,7 @@
 //! Each VM is started twice by the stand-in for `qm`, with a real QEMU: as a twin without the hook,
 //! and with it. The hook must refuse only what fails anyway.
 
+mod by_conf;
 mod monitor_down;
 
 use crate::advice::{lab_without_cephx, run_all};

@@ -12,6 +12,11 @@ use std::time::{Duration, Instant};
 /// The features that an image gets with `rbd_default_features` 61.
 pub const DEFAULT: &str = "layering,exclusive-lock,object-map,fast-diff,deep-flatten";
 
+/// dpkg's database on a node with Proxmox VE 9.3.1.
+pub const PVE_9_3: &str = "Package: libpve-guest-common-perl\nVersion: 6.0.16\n\n\
+    Package: libpve-storage-perl\nVersion: 9.1.26\n\nPackage: pve-container\nVersion: 6.1.30\n\n\
+    Package: qemu-server\nVersion: 9.2.26\n";
+
 /// Settings with which a run that waits for a silent cluster takes longer than [`super::HANG`].
 pub const PATIENT: &str = "connect_timeout: 300\ncheck_deadline: 3600\ndeadline: 3600\n";
 
@@ -137,6 +142,11 @@ rbd: {id}
         );
         let key = |id: &str| self.path(&format!("/etc/pve/priv/ceph/{id}.keyring"));
         std::fs::copy(key("ceph-krbd"), key(id)).unwrap();
+    }
+
+    /// Gives the node the packages of Proxmox VE 9.3, for the tool and for the stand-ins.
+    pub fn upgrade_to_9_3(&self) {
+        self.write("/var/lib/dpkg/status", PVE_9_3);
     }
 
     /// Installs Proxmox VE's keyring check. With `old`, it is the one that libpve-storage-perl had

@@ -39,9 +39,14 @@ class Tool:
                 notes.append(line)
             elif key.startswith("lxc."):
                 raw.append(line)
-            elif colon:
+            elif colon and not self.is_dropped(key, value.strip()):
                 conf[key] = value.strip()
         return notes, conf, raw, header.lstrip("\n") + others
+
+    def is_dropped(self, key: str, value: str) -> bool:
+        """Knows two of the invalid values that a VM's parser drops. A container's keeps them."""
+        is_wrong_display = key == "vga" and value not in ("std", "serial0")
+        return self.kind == "qm" and (is_wrong_display or bool(re.search(r",size=\d+[kmgt]\b", value)))
 
     def save(self, vmid, notes, conf, raw, others):
         """Writes a config as Proxmox VE does: notes, sorted settings, then the other sections."""

@@ -11,7 +11,9 @@ Any call logged between those two lines was made by the hookscript.
 import fcntl
 import json
 import os
+import re
 import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -19,6 +21,8 @@ import time
 ROOT = os.environ.get("RBD_PREFLIGHT_ROOT", "")
 if ROOT in ("", "/"):
     sys.exit("RBD_PREFLIGHT_ROOT is not set: this is a stand-in for tests, not Proxmox VE")
+
+OF_9_2: dict[str, tuple[int, ...]] = {"libpve-storage-perl": (9, 1, 7), "libpve-guest-common-perl": (6, 0, 2)}
 
 
 class Died(Exception):
@@ -124,11 +128,35 @@ def snippet_directory(storage, tree=""):
     return directory(storage, "snippets", "snippets", tree)
 
 
+def installed(package: str) -> tuple[int, ...]:
+    """Returns a package's version, which is that of Proxmox VE 9.2 unless a test sets it."""
+    found = re.search(rf"Package: {package}\nVersion: (\S+)", read("/var/lib/dpkg/status", ""))
+    return tuple(map(int, found[1].split("."))) if found else OF_9_2[package]
+
+
+def activate_storage(storage: str) -> None:
+    """Refuses a storage that is off, and mounts a share. Its server has ROOT/fakes.shares/STORAGE."""
+    section = storages()[storage]
+    if section.get("disable", "0") != "0":
+        raise Died(f"storage '{storage}' is disabled")
+    if node() not in section.get("nodes", node()).split(","):
+        raise Died(f"storage '{storage}' is not available on node '{node()}'")
+    mounts = read("/proc/self/mountinfo", "")
+    if section["type"] not in ("nfs", "cifs", "cephfs") or f" {section['path']} " in mounts:
+        return
+    if not os.path.isdir(at(f"/fakes.shares/{storage}")):
+        raise Died(f"storage '{storage}' is not online")
+    shutil.copytree(at(f"/fakes.shares/{storage}"), at(section["path"]), dirs_exist_ok=True)
+    write("/proc/self/mountinfo", f"{mounts}90 22 0:90 / {section['path']} rw - nfs4 server:/export rw\n")
+
+
 def check_hookscript(volid):
     storage, name = volid.split(":", 1)
     if not name.startswith("snippets/"):
         raise Died(f"'{volid}' is not in the snippets directory")
     path = os.path.join(snippet_directory(storage), name[len("snippets/"):])
+    if installed("libpve-guest-common-perl") >= (6, 0, 7):
+        activate_storage(storage)
     if not os.path.isfile(path):
         raise Died(f"script '{volid}' does not exist")
     if not os.stat(path).st_mode & 0o111:

@@ -10,7 +10,6 @@ import os
 import re
 import socket
 import subprocess
-from pathlib import Path
 
 import pve
 from pve import Died
@@ -82,9 +81,16 @@ class Volume:
         limits = {"id": group, "limits": {}, "qom-type": "throttle-group"}
         return ["-object", compact(limits), "-blockdev", compact(top)]
 
+    def goes_by_conf(self) -> bool:
+        """Whether `rbd` is left to find the authentication in the own cluster's ceph.conf."""
+        is_set = re.search(r"(?m)^\s*auth_client_required *= *\S", pve.read("/etc/pve/ceph.conf", ""))
+        return bool(is_set) and not self.monitors and pve.installed("libpve-storage-perl") >= (9, 1, 12)
+
     def rbd(self, *arguments: str) -> None:
         """Runs `rbd` with the storage's own key, and dies if it fails."""
-        command = ["rbd", "-p", self.pool, "--auth_client_required", self.authentication, "-n", f"client.{self.user}"]
+        command = ["rbd", "-p", self.pool, "-n", f"client.{self.user}"]
+        if not self.goes_by_conf():
+            command += ["--auth_client_required", self.authentication]
         given = {"--namespace": self.namespace, "-c": self.conf, "-m": ",".join(self.monitors), "--keyring": self.keyring}
         for option, value in given.items():
             if value:
@@ -157,17 +163,9 @@ def set_cache_policy(efi_disk: Volume) -> None:
     try:
         efi_disk.rbd("config", "image", "set", efi_disk.image, "rbd_cache_policy", "writeback")
     except Died as error:
-        if storage_version() < (9, 1, 24):
+        if pve.installed("libpve-storage-perl") < (9, 1, 24):
             raise
         print(f"WARN: {error}")
-
-
-def storage_version() -> tuple[int, ...]:
-    """Returns the node's version of libpve-storage-perl, which is 9.1.7 unless a test sets it."""
-    status = existing("/var/lib/dpkg/status")
-    text = Path(status).read_text() if status else ""
-    found = re.search(r"Package: libpve-storage-perl\nVersion: (\S+)", text)
-    return tuple(map(int, found[1].split("."))) if found else (9, 1, 7)
 
 
 def resume(vmid: int) -> None:

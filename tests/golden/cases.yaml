@@ -252,6 +252,13 @@ cases:
       storages:
         ceph-vm: { way: &outside { conf: { known: { path: /etc/pve/ceph.conf } }, named: { by: "/etc/pve/ceph.conf, line 4", text: 10.77.0.1 }, hosts: [ { name: 10.77.0.1, protocol: any, found: { at: [10.77.0.1] } } ], network_without_us: 10.77.0.0/24 } }
         ceph-krbd: { way: *outside }
+  - name: cluster-unreachable-after-its-monitors-have-moved
+    finds: cluster-unreachable
+    survey:
+      clusters: { "0": *no-answer }
+      storages:
+        ceph-vm: { way: &old-addresses { conf: { known: { path: /etc/pve/ceph.conf } }, named: { by: "/etc/pve/ceph.conf, line 4", text: 10.0.0.1 }, hosts: [ { name: 10.0.0.1, protocol: any, found: { at: [10.0.0.1] } } ], moved_to: [10.0.1.1] } }
+        ceph-krbd: { way: *old-addresses }
   - name: cluster-unreachable-without-a-quorum
     finds: cluster-unreachable
     survey:
@@ -309,6 +316,13 @@ cases:
       storages:
         ceph-vm: { way: &keyless { conf: { known: { path: /etc/pve/ceph.conf } }, named: { by: "/etc/pve/ceph.conf, line 4", text: 10.0.0.1 }, without_key: true } }
         ceph-krbd: { way: *keyless }
+  - name: cluster-auth-failed-by-ceph-conf
+    finds: cluster-auth-failed
+    survey:
+      clusters: { "0": { known: null, unknown: { what: connect to Ceph as client.admin, errno: 13, message: Permission denied } } }
+      storages:
+        ceph-vm: &without-cephx { connection: { conf_authentication: none } }
+        ceph-krbd: *without-cephx
   - name: cluster-not-asked-by-another-user-than-root
     finds: cluster-not-asked
     survey: { clusters: { "0": { known: null, unknown: { origin: own, what: look for /etc/pve/priv/ceph/ceph-krbd.keyring, errno: 13, message: Permission denied } } } }
@@ -588,6 +602,29 @@ cases:
   - name: image-migrating-under-librbd
     finds: image-migrating
     survey: { disks: { scsi0: { reading: { found: { features: [layering, exclusive-lock, object-map, fast-diff, deep-flatten, migrating], migration: { known: executing } } } } } }
+  - name: image-migrating-without-its-old-pool
+    finds: image-migrating
+    survey:
+      disks:
+        scsi1:
+          migration: { destination: &migrated { pool: fast, namespace: null, image: vm-516-disk-1 }, is_copied: true, is_source_gone: true }
+          reading: { found: { features: [layering, exclusive-lock, object-map, fast-diff, deep-flatten, migrating], migration: { known: null, unknown: &no-source { what: read the migration of vm-516-disk-1, errno: 2, message: No such file or directory } } } }
+  - name: image-in-trash-by-a-migration
+    finds: image-in-trash
+    survey:
+      disks:
+        scsi1:
+          migration: { destination: *migrated, is_copied: false, is_source_gone: false }
+          reading: { found: null, in_trash: [ { id: 5e2c74b0dc51, source: migration, deleted: 1795300000, kept_until: 1795300000 } ] }
+  - name: pool-missing-after-a-migration
+    finds: pool-missing
+    survey: { disks: { scsi1: { reading: pool_missing, migration: { destination: *migrated, is_copied: true, is_source_gone: true } } } }
+  - name: pool-missing-during-a-migration
+    finds: pool-missing
+    survey: { disks: { scsi1: { reading: pool_missing, migration: { destination: *migrated, is_copied: false, is_source_gone: true } } } }
+  - name: parent-missing-of-a-migration
+    finds: parent-missing
+    survey: { disks: { scsi1: { reading: { found: null, unknown: *no-source }, migration: { destination: *migrated, is_copied: false, is_source_gone: true } } } }
   - name: parent-unsupported
     survey:
       disks: { scsi1: { reading: { found: { parents: { known: [ { spec: { pool: vms, namespace: null, image: base-900-disk-0 }, id: 51aa74b0dc51, snapshot: __base__, trashed: false, features: { known: [layering, striping, data-pool] } } ] } } } } }
@@ -1773,6 +1810,18 @@ cases:
     survey: { guest: { unfinished_snapshots: [daily] } }
   - name: hookscript-missing
     survey: { guest: { hookscript: "local:snippets/mine.pl" }, node: { snippets: [ { option: hookscript, volid: "local:snippets/mine.pl", refused: { known: "script 'local:snippets/mine.pl' does not exist (/var/lib/vz/snippets/mine.pl: No such file or directory)" } } ] } }
+  - name: hookscript-missing-its-permission
+    finds: hookscript-missing
+    survey: { node: { snippets: [ { option: hookscript, volid: "local:snippets/mine.pl", fault: { not_executable: { path: /var/lib/vz/snippets/mine.pl } }, refused: { known: "script 'local:snippets/mine.pl' is not executable (/var/lib/vz/snippets/mine.pl)" } } ] } }
+  - name: hookscript-missing-from-the-snippets-directory
+    finds: hookscript-missing
+    survey: { node: { snippets: [ { option: hookscript, volid: "local:iso/mine.pl", fault: misplaced, refused: { known: "'local:iso/mine.pl' is not in the snippets directory" } } ] } }
+  - name: hookscript-missing-on-a-disabled-storage
+    finds: hookscript-missing
+    survey: { node: { snippets: [ { option: hookscript, volid: "local:snippets/rbd-preflight", fault: { storage_off: { is_disabled: true, instead: local-btrfs } }, refused: { known: "storage 'local' is disabled" } } ] } }
+  - name: hookscript-missing-on-a-storage-of-other-nodes
+    finds: hookscript-missing
+    survey: { node: { snippets: [ { option: hookscript, volid: "data:snippets/mine.pl", fault: { storage_off: { is_disabled: false, instead: local } }, refused: { known: "storage 'data' is not available on node 'pve1'" } } ] } }
   - name: hookscript-missing-its-interpreter
     finds: hookscript-missing
     survey: { node: { snippets: [ { option: hookscript, volid: "local:snippets/mine.py", missing_interpreter: /usr/bin/python2.7, refused: { known: "/var/lib/vz/snippets/mine.py begins with `#!/usr/bin/python2.7`" } } ] } }

@@ -30,6 +30,8 @@ const SETTINGS_ARE_EDITED: Proof =
 const REQUEST_IS_WITHDRAWN: Proof =
     Test("ceph/start/ha_request", "a_request_that_is_still_queued_can_be_seen_and_withdrawn");
 
+const SCRIPT_STORAGE: &str = "ceph/attach/script_storage";
+
 const HALF_BROKEN: &str = "ceph/placement/half_broken";
 
 const OSDS_COME_BACK: Proof = Test(HALF_BROKEN, "osds_that_are_down_or_kept_down_are_named");
@@ -546,7 +548,41 @@ pub const PROOFS: &[(&str, Proof)] = &[
         "UpdateSnippets",
         Test("ceph/attach", "an_upgrade_brings_the_snippet_up_to_date_and_attaches_nobody"),
     ),
-    ("MakeExecutable", Nowhere("it is `chmod` of our own snippet")),
+    ("AddNodeToStorage", Nowhere(ONLY_SHOWS)),
+    ("RestoreAfterLostMigration", Nowhere(ONLY_SHOWS)),
+    (
+        "MakeExecutable",
+        Test(SCRIPT_STORAGE, "a_script_that_is_not_executable_gets_chmod_from_every_command"),
+    ),
+    (
+        "MoveHookscript",
+        Test(SCRIPT_STORAGE, "a_script_outside_the_snippets_directory_is_to_be_moved"),
+    ),
+    (
+        "AttachOnOtherStorage",
+        Test(
+            SCRIPT_STORAGE,
+            "a_guest_that_is_attached_on_a_storage_that_is_off_gets_a_command_that_works",
+        ),
+    ),
+    (
+        "EnableStorage",
+        Test(SCRIPT_STORAGE, "without_such_a_storage_attach_stops_on_9_3_and_warns_before"),
+    ),
+    (
+        "MigratedAway",
+        Test(
+            "ceph/migration",
+            "a_config_that_names_the_old_pool_gets_the_commands_that_finish_the_migration",
+        ),
+    ),
+    (
+        "MigrationCannotEnd",
+        Test(
+            "ceph/migration",
+            "a_pool_that_is_deleted_after_the_copy_leaves_an_image_to_be_copied",
+        ),
+    ),
     (
         "RestoreOwnHookscript",
         Test("ceph/attach", "a_script_on_a_storage_that_was_renamed_stops_the_start_and_is_told"),

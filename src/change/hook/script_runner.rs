@@ -16,11 +16,15 @@
 use crate::base::plain::plain;
 use crate::change::hook::phase::HookPhase;
 use crate::change::hook::verdict_fd;
+use crate::change::permitted::run_command;
 use crate::facts::pve::our_snippet::innermost;
+use crate::facts::pve::snippet::parse;
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::DelegatedTask;
 use crate::legacy::own_script_files;
 use crate::read::pve::our_snippet::is_ours;
 use crate::read::pve::start_trigger::{DEFERRED, above};
-use crate::read::pve::{snippet, storage};
+use crate::read::pve::{hookscript, snippet, storage};
 use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::process::{exec_program, pass_through};
 use crate::sys::root::Root;
@@ -70,7 +74,7 @@ impl Script {
     }
 
     fn likely_cause(&self) -> Option<String> {
-        Some(format!("{} {}", self.volid, snippet::why_it_failed(&self.path)?))
+        Some(format!("{} {}", self.volid, hookscript::why_it_failed(&self.path)?))
     }
 
     fn explain(&self, error: std::io::Error) -> Error {
@@ -142,12 +146,19 @@ impl OwnScript {
             say(&format!("{volid} called this hook itself, so it is not run again"));
             return Ok(None);
         };
-        let find_path = || snippet::locate(&self.root, &storage::load(&self.root)?, volid);
-        let path = match find_path() {
-            Ok(path) => path,
+        let find_path = || -> Result<_> {
+            let storages = storage::load(&self.root)?;
+            let is_unmounted = snippet::unmounted_storage(&self.root, &storages, volid).is_some();
+            Ok((snippet::locate(&self.root, &storages, volid)?, is_unmounted))
+        };
+        let (path, is_unmounted) = match find_path() {
+            Ok(found) => found,
             // Only a failure can be due to an outage of /etc/pve.
             Err(_) => read_without_outage(&self.root, Duration::ZERO, find_path)?,
         };
+        if is_unmounted || !self.root.path(&path).exists() {
+            self.activate_storage_of(volid)?;
+        }
         snippet::check(&self.root, &path, volid).map_err(Error::msg)?;
         let path = self.root.path(path);
         if is_ours(&path) {
@@ -156,6 +167,16 @@ impl OwnScript {
         }
         let arguments = [self.vmid.to_string().into(), self.phase.name().into()];
         Ok(Some(Script { volid: volid.to_owned(), path, arguments, calls }))
+    }
+
+    /// Has a script's storage mounted, if the installed Proxmox VE would have done so for it.
+    fn activate_storage_of(&self, volid: &str) -> Result<()> {
+        let Some((storage, _)) = parse(volid) else { return Ok(()) };
+        if hookscript::activates_storage(&self.root) == Ok(false) {
+            return Ok(());
+        }
+        let task = DelegatedTask::ActivateStorage { storage: storage.to_owned() };
+        run_command(&self.root, &Permit::for_task(task))
     }
 }
 

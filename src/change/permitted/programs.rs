@@ -26,6 +26,8 @@ pub const SENDMAIL: &str = "/usr/sbin/sendmail";
 const HAND_OVER: Duration = Duration::from_secs(20);
 /// The same in the hook, where a start waits for it.
 const HAND_OVER_IN_HOOK: Duration = Duration::from_secs(5);
+/// Time limit for mounting a share. The mount programs give up earlier by default.
+const MOUNT: Duration = Duration::from_mins(5);
 /// The message for a permit whose change no program makes.
 const NO_COMMAND: &str = "there is no command for it";
 
@@ -186,6 +188,9 @@ impl ByCommand for DelegatedTask {
                 .args(["start", "--no-block", UNIT])
                 .deadline(HAND_OVER_IN_HOOK),
             Self::LoadModule => Command::new("modprobe").arg("rbd").deadline(HAND_OVER),
+            Self::ActivateStorage { storage } => Command::new("pvesm")
+                .args(["list", storage, "--content", "snippets"])
+                .deadline(MOUNT),
             Self::SendMail { text } => Command::new(root.path(SENDMAIL).display().to_string())
                 .args(["-i", "-t"])
                 .stdin(text.as_str())

@@ -179,7 +179,7 @@ impl Ending {
             }
             Err(error) => {
                 let exit = self.fail_for_own_script(&error);
-                if let Some(advice) = script_decisions::advice_if_missing(&self.root, self.vmid) {
+                if let Some(advice) = script_decisions::advice_for_script(&self.root, self.vmid) {
                     say(&advice.text());
                 }
                 exit

@@ -6,6 +6,7 @@ use crate::base::reading::{Failure, error_text};
 use crate::change::hook::script_runner::{OwnScript, Script};
 use crate::commands::hook::messages::say;
 use crate::commands::hook::pmxcfs_wait::PmxcfsWait;
+use crate::diagnose::guests::script_faults;
 use crate::facts::boot::Starter;
 use crate::facts::pve::our_snippet::ours;
 use crate::flow::deadlines::{LAST_LOOK, SCRIPT_ANSWER_HOLDS};
@@ -18,10 +19,11 @@ use crate::plan::tries::{RUN_SCRIPT_AGAIN, ScriptSuccess};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
 use crate::read::ceph::deadline;
+use crate::read::pve::hookscript::{self, Caller};
 use crate::read::pve::load::load;
 use crate::read::pve::node::node_name;
 use crate::read::pve::start_trigger::{start_command_began, starter};
-use crate::read::pve::{snippet, storage};
+use crate::read::pve::storage;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use anyhow::Result;
@@ -91,18 +93,21 @@ pub fn forget_success(root: &Root, vmid: u32) {
     }
 }
 
-/// Returns how to start the guest without its own script, if that is gone. A script whose storage
-/// is not mounted is probably still there.
-pub fn advice_if_missing(root: &Root, vmid: u32) -> Option<Advice> {
+/// Returns how to mend the guest's own script, or how to start without it if it is gone. A script
+/// whose storage is not mounted is probably still there.
+pub fn advice_for_script(root: &Root, vmid: u32) -> Option<Advice> {
     let guest = load(root, vmid).ok()?.0;
     let snippet = ours(guest.hookscript.as_deref()?)?;
     let (script, storages) = (snippet.own_script?, storage::load(root).ok()?);
-    let may_be_there = snippet::is_on_plugin(&storages, &script)
-        || snippet::unmounted_storage(root, &storages, &script).is_some()
-        || snippet::path(&storages, &script)
-            .and_then(|it| snippet::check(root, &it, &script))
-            .is_ok();
-    if may_be_there || node_name(root).ok()? != guest.node {
+    let node = node_name(root).ok()?;
+    let trouble = hookscript::trouble(root, &storages, &node, Caller::Snippet, &script)?;
+    if let Some(advice) = script_faults::advice(vmid, &trouble) {
+        return Some(advice);
+    }
+    let may_be_there = trouble.refused.known().is_none()
+        || trouble.unmounted.is_some()
+        || trouble.missing_interpreter.is_some();
+    if may_be_there || node != guest.node {
         return None;
     }
     let (tool, storage) = (guest.tool(), quoted(&snippet.storage));

@@ -28,6 +28,10 @@ pub fn as_rehearsed(mut finding: Finding, hooked: bool) -> Finding {
         // Proxmox VE then starts no guest and calls no hook.
         Code::QuorumMissing => finding.severity = Severity::Blocker,
         Code::GuestStateUnknown => finding.severity = Severity::Unknown,
+        // A rehearsal shows no remedies, but no start on this node works without this one.
+        Code::HookscriptMissing if finding.remedy.row == "HookscriptStorageOff" => {
+            finding.detail = format!("{}. {}", finding.detail, finding.remedy.text);
+        }
         _ => {}
     }
     finding

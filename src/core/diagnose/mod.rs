@@ -51,7 +51,7 @@ use crate::diagnose::guests::{guest, guest_settings, start_requirements};
 use crate::diagnose::health::{cluster, pool_availability};
 use crate::diagnose::images::image::ImageCase;
 use crate::diagnose::images::{
-    features, image, object_map, object_map_advice, parents, rebuild_budget,
+    features, image, migration, object_map, object_map_advice, parents, rebuild_budget,
 };
 use crate::diagnose::kernel::{blocklisted_clients, mapping, maps_without_hook, wrong_device};
 use crate::diagnose::remedies::{condition, disk_role, external_cluster, other_user, running_task};
@@ -205,10 +205,14 @@ fn allow_unmapping(survey: &Survey, policy: &Policy) -> Result<(), String> {
 }
 
 fn of_disk(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
-    let mut findings = image::reading_findings(survey, policy, disk);
+    let mut findings = match migration::of_closed_image(survey, disk) {
+        Some(finding) => vec![finding],
+        None => image::reading_findings(survey, policy, disk),
+    };
     findings.extend(wrong_device::findings(survey, policy, disk));
     if let Some(image) = ImageCase::of(survey, policy, disk) {
         findings.extend(image::findings(&image));
+        findings.extend(migration::of_open_image(&image));
         findings.extend(caps::findings(survey, disk, image.facts));
         findings.extend(features::findings(&image));
         findings.extend(object_map::findings(&image));

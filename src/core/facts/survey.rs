@@ -10,6 +10,7 @@ use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, Librbd
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::ceph::manager::Manager;
 use crate::facts::ceph::map_options::{MapOptionLevels, MapOptionsRecord};
+use crate::facts::ceph::migration::Migration;
 use crate::facts::ceph::mon_reachability::{ConfFile, MonReachability};
 use crate::facts::ceph::open_failure_cause::OpenFailureCause;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
@@ -275,6 +276,9 @@ pub struct DiskFacts {
     /// missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elsewhere: Vec<ImageElsewhere>,
+    /// The `rbd migration` that has taken the image away, or has lost its old pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Migration>,
     /// Why the image cannot be opened or created, where the error does not say it. `null` if that
     /// is not known.
     #[serde(rename = "obstacle", default, skip_serializing_if = "Lookup::is_absent")]

@@ -285,6 +285,7 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         disabled_features,
         namesakes,
         elsewhere,
+        migration,
         open_failure_cause,
         // See `fill_owner_search`.
         lock_owner: _,
@@ -297,6 +298,7 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         reading.clone_from(&last.reading);
         namesakes.clone_from(&last.namesakes);
         elsewhere.clone_from(&last.elsewhere);
+        migration.clone_from(&last.migration);
     }
     if has_unread_users {
         add(own_run, &last.own_run);

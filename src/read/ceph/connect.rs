@@ -75,7 +75,7 @@ fn create_client(connection: &Connection, deadline: Duration) -> Result<Cluster,
     for option in ["keyring", "keyfile"] {
         refuse_too_large(&cluster.option(option).unwrap_or_default())?;
     }
-    if connection.is_of_qemu && connection.keyring.is_none() {
+    if connection.offers_key() && connection.keyring.is_none() {
         let named = cluster.option("keyring").unwrap_or_default();
         if let Some(keyring) = named.split([',', ';', ' ']).find(|path| Path::new(path).exists()) {
             refuse_fatal_text(keyring, Origin::Keyring)?;

@@ -11,7 +11,7 @@ use crate::facts::ceph::conf::{
 };
 use crate::facts::ceph::mon_probe::{MonProbe, Protocol};
 use crate::facts::ceph::mon_reachability::{
-    ConfFile, Host, MonReachability, MonitorNames, PORT_V1, PORT_V2, ResolvedHost,
+    ConfFile, Host, MonReachability, MonitorNames, PORT_V1, PORT_V2, ResolvedHost, addresses,
     is_closed_beside_msgr1,
 };
 use crate::facts::pve::connection::Connection;
@@ -87,9 +87,36 @@ fn find_path(connection: &Connection, should_probe: bool) -> MonReachability {
         Err(error) => Reading::Unknown(Failure::path("read", path, &error)),
     };
     let hosts = named.as_ref().map_or_default(|named| resolve_monitors(&named.text));
-    let (probes, lost) = if should_probe { probe_hosts(&hosts) } else { (Vec::new(), None) };
-    let network_without_us = should_probe.then(|| network_without_us(&words, &hosts)).flatten();
-    MonReachability { conf, named, hosts, probes, lost, network_without_us, without_key: None }
+    let (moved_to, (probes, lost)) = match should_probe {
+        true => parallel::beside(|| moved_to(&words, &hosts), || probe_hosts(&hosts)),
+        false => (Ok(Vec::new()), (Vec::new(), None)),
+    };
+    MonReachability {
+        network_without_us: should_probe.then(|| network_without_us(&words, &hosts)).flatten(),
+        moved_to: moved_to.unwrap_or_default(),
+        without_key: None,
+        conf,
+        named,
+        hosts,
+        probes,
+        lost,
+    }
+}
+
+/// Returns the addresses that only the monitors' own sections of ceph.conf have, and at which a
+/// monitor answers. Clients do not read those sections.
+fn moved_to(conf: &str, hosts: &[Host]) -> Vec<IpAddr> {
+    let named = endpoints(hosts);
+    let lines = ["public_addr", "mon_addr"].into_iter().flat_map(|option| settings(conf, option));
+    let of_monitors = lines.filter(|line| line.section.starts_with("mon."));
+    let hosts: Vec<Host> =
+        of_monitors.filter_map(|line| addresses(&line.value)).flatten().collect();
+    let mut others = endpoints(&hosts);
+    others.retain(|(other, _)| named.iter().all(|(address, _)| address.ip() != other.ip()));
+    let probe = |(address, asked)| probe_monitor(address, asked, PROBE_TIMEOUT);
+    let probes = parallel::for_each(others, usize::MAX, probe).into_iter().flatten();
+    let answering = probes.filter(MonProbe::is_right).map(|probe| probe.address.ip());
+    BTreeSet::from_iter(answering).into_iter().collect()
 }
 
 /// Looks for the mistakes in a ceph.conf. Not every release of Ceph rejects the line that it names.
@@ -143,8 +170,10 @@ fn is_without_us(networks: &str, monitors: &[IpAddr], own: &BTreeSet<IpAddr>) ->
 /// Whether the cluster lets the user in without a key. A cluster with cephx switched off refuses a
 /// client that offers one.
 fn without_key(connection: &Connection) -> Option<bool> {
-    connection.keyring.as_ref()?;
-    let keyless = Connection { keyring: None, ..connection.clone() };
+    if connection.is_of_qemu || !connection.offers_key() {
+        return None;
+    }
+    let keyless = Connection { keyring: None, conf_authentication: None, ..connection.clone() };
     match open_own(&keyless, PROBE_BUDGET) {
         Ok(_) => Some(true),
         Err(failure) => failure.is_one_of(&REFUSED).then_some(false),

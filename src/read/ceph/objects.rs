@@ -41,6 +41,19 @@ pub struct ParentImage {
     pub snapshot: u64,
 }
 
+/// What a header says of its image's migration (`cls::rbd::MigrationSpec`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MigrationLink {
+    /// Whether this image is the new one.
+    pub is_destination: bool,
+    /// The pool of the other image; negative for a source outside this cluster's pools.
+    pub pool: i64,
+    /// Its namespace; empty for the default one.
+    pub namespace: String,
+    pub image: String,
+    pub is_executed: bool,
+}
+
 impl HeaderObject {
     /// Refers to the header of the image with this id. Sends no request.
     pub fn of(pool: &Arc<Pool>, id: &str) -> Self {
@@ -130,6 +143,11 @@ impl HeaderObject {
         Ok((link.pool >= 0).then_some(link))
     }
 
+    /// The image's migration. Fails for an image that is in none.
+    pub fn migration(&self) -> Result<MigrationLink, Errno> {
+        self.ask("migration_get", &[], migration_link)
+    }
+
     /// How many bytes a snapshot shares with the image's parent; 0 for a snapshot that needs none.
     pub fn overlap(&self, snapshot: u64) -> Result<u64, Errno> {
         let read = |answer: &mut Decoder<'_>| match answer.u8()? {
@@ -186,6 +204,21 @@ fn parent_link(answer: &mut Decoder<'_>) -> Option<ParentImage> {
     let pool = spec.i64()?;
     let namespace = spec.text()?;
     Some(ParentImage { pool, namespace, image: spec.text()?, snapshot: spec.u64()? })
+}
+
+fn migration_link(answer: &mut Decoder<'_>) -> Option<MigrationLink> {
+    const DESTINATION: u8 = 2;
+    const EXECUTED: u8 = 4;
+    let mut spec = answer.structure()?;
+    let is_destination = spec.u8()? == DESTINATION;
+    let (pool, namespace, image) = (spec.i64()?, spec.text()?, spec.text()?);
+    let _id = spec.text()?;
+    for _snapshot in 0..spec.u32()? {
+        let _ids = (spec.u64()?, spec.u64()?);
+    }
+    let (_overlap, _flatten, _mirroring) = (spec.u64()?, spec.u8()?, spec.u8()?);
+    let is_executed = spec.u8()? == EXECUTED;
+    Some(MigrationLink { is_destination, pool, namespace, image, is_executed })
 }
 
 /// `cls::rbd::SnapshotInfo`: a number, a namespace, a name.

@@ -76,6 +76,7 @@ fn disks_to_read(guest: &Guest, only: Option<&Spec>, options: &SurveyOptions) ->
         reading: None,
         namesakes: Vec::new(),
         elsewhere: Vec::new(),
+        migration: None,
         open_failure_cause: Lookup::Unknown,
         lost_data_pool: Lookup::Unknown,
         linked_device: None,

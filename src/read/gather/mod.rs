@@ -30,8 +30,8 @@ use crate::read::pve::load::{Index, PinnedConfig, load_pinned};
 use crate::read::pve::node::quorate;
 use crate::read::pve::storage::StorageConfig;
 use crate::read::{
-    cloudinit_recreate, daemons, disabled_features, exclusive_open, lost_watch, other_pools,
-    owner_search, renamed_images,
+    cloudinit_recreate, daemons, disabled_features, exclusive_open, lost_watch, migrations,
+    other_pools, owner_search, renamed_images,
 };
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
@@ -137,6 +137,7 @@ fn gather(
         renamed_images::add_renamed_images(root, &mut surveys, limit);
         other_pools::add_images_elsewhere(root, config, &fsids, off, &mut surveys, limit);
     }
+    migrations::add_migrations(&mut surveys, limit);
     owner_search::add_lock_owners(
         root,
         config,

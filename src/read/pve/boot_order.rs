@@ -1,6 +1,7 @@
 //! Detects VMs whose boot order skips all their disks, so the firmware reports "No bootable
 //! device".
 
+use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::BootOrder;
 use crate::facts::pve::perl::lossy;
 use crate::facts::pve::volume::is_cloudinit;
@@ -20,7 +21,7 @@ pub(super) fn skips_disks(boot: &[u8], main: &GuestSection) -> Option<BootOrder>
         Some(order) => order.split([';', ' ']).map(str::to_owned).collect(),
         None => by_kind(&boot, main)?,
     };
-    let is_uefi = main.last("bios").is_some_and(|bios| bios.value == b"ovmf");
+    let is_uefi = main.setting(Kind::Qemu, "bios") == Some(b"ovmf");
     if is_uefi || main.last("args").is_some() {
         return None;
     }
@@ -41,7 +42,7 @@ pub(super) fn skips_disks(boot: &[u8], main: &GuestSection) -> Option<BootOrder>
 /// (`bootdisk: scsi0`), but only if that disk is missing
 /// (`PVE::QemuServer::bootorder_from_legacy`).
 fn by_kind(boot: &str, main: &GuestSection) -> Option<Vec<String>> {
-    let disk = lossy(&main.last("bootdisk")?.value);
+    let disk = lossy(main.setting(Kind::Qemu, "bootdisk")?);
     let kinds = boot.trim_prefix("legacy=");
     let kinds = if kinds.is_empty() { "cdn" } else { kinds };
     if !kinds.contains('c') || !is_disk_slot(&disk) || main.last(&disk).is_some() {

@@ -19,6 +19,7 @@ use crate::read::pve::storage::StorageConfig;
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Reads the claims of a running guest, or those of a stopped guest's next start.
@@ -131,8 +132,10 @@ fn pci_devices(
     section: &GuestSection,
 ) -> Result<Vec<PciDevice>, Failure> {
     let mut devices = Vec::new();
-    for line in section.entries.iter().filter(|line| line.key.starts_with("hostpci")) {
-        let addresses = exclusive_pci_addresses(root, &file.node, &line.key, &lossy(&line.value))?;
+    let keys = section.entries.iter().map(|line| line.key.as_str());
+    for key in BTreeSet::from_iter(keys.filter(|key| key.starts_with("hostpci"))) {
+        let Some(value) = section.setting(file.kind, key) else { continue };
+        let addresses = exclusive_pci_addresses(root, &file.node, key, &lossy(value))?;
         devices.extend(addresses.iter().map(|address| PciDevice::at(address)));
     }
     Ok(devices)
@@ -251,8 +254,8 @@ mod tests {
 
     #[test]
     fn only_pci_devices_that_one_vm_alone_can_have_are_claimed() {
-        let config = "hostpci0: host=0A:00.0;0a:00.1,pcie=1\nhostpci1: mapping=gpu\nusb0: 1-2\n\
-            hostpci2: mapping=ports\nhostpci3: 0e:00.0,mdev=nvidia-63\n";
+        let config = "hostpci0: host=0a:00.0;0a:00.1,pcie=1\nhostpci1: mapping=gpu\nusb0: 1-2\n\
+            hostpci2: mapping=ports\nhostpci3: 0e:00.0,mdev=nvidia-63\nhostpci4: 0F:00.0\n";
         let expected = ["0000:0a:00.0", "0000:0a:00.1", "0000:0b:00"].map(PciDevice::at);
         assert_eq!(claims(Kind::Qemu, config).pci_devices, expected);
     }

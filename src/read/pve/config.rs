@@ -8,8 +8,7 @@ use crate::facts::pve::perl::{
     self, PerlPattern, all_blank, boolean, excerpt, is_true, lossy, trim_end, trim_start,
 };
 use crate::read::pve::drive::{self, DriveOption, container_key, vm_key};
-use crate::read::pve::resource_lines::rejection;
-use crate::read::pve::vm_setting::vm_setting;
+use crate::read::pve::vm_setting::{rejection, vm_setting};
 
 /// A guest config, split into sections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +67,7 @@ impl GuestSection {
 
     /// Returns a setting's effective value. If the key is duplicated the last line wins; for a VM,
     /// the last line that passes validation.
-    pub(super) fn setting(&self, kind: Kind, key: &str) -> Option<&[u8]> {
+    pub(crate) fn setting(&self, kind: Kind, key: &str) -> Option<&[u8]> {
         let lines = self.entries.iter().filter(|entry| entry.key == key);
         let mut values = lines.rev().map(|entry| &entry.value[..]);
         match kind {
@@ -108,7 +107,7 @@ pub(super) fn abridge_notes(notes: &mut Vec<Note>) {
 }
 
 /// The key in the pending section that lists the settings to remove.
-const DELETE: &str = "delete";
+pub(super) const DELETE: &str = "delete";
 
 impl GuestConfig {
     pub fn has_pending(&self) -> bool {
@@ -164,8 +163,7 @@ fn passes_check(kind: Kind, entry: &KeyValue) -> bool {
         DriveOption::NoSlot { .. } => false,
         DriveOption::Other if kind == Kind::Lxc => true,
         DriveOption::Other => {
-            vm_setting(&entry.key, &entry.value).is_some()
-                && rejection(kind, &entry.key, &entry.value).is_none_or(|it| it.unknown_option)
+            rejection(kind, &entry.key, &entry.value).is_none_or(|it| it.unknown_option)
         }
     }
 }
@@ -432,7 +430,7 @@ fn setting<'a>(line: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
 }
 
 /// The key of a raw LXC line: `lxc.key: value` or `lxc.key = value`.
-fn raw_setting(line: &[u8]) -> Option<&[u8]> {
+pub(super) fn raw_setting(line: &[u8]) -> Option<&[u8]> {
     static RAW: PerlPattern = PerlPattern::new(r"^(lxc\.[a-z0-9_.-]+)(:|\s*=)");
     // Most configs have no such line, and then the pattern is never compiled.
     if !line.starts_with(b"lxc.") {

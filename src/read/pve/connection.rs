@@ -6,7 +6,9 @@ use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::perl::{is_true, split_list};
 use crate::facts::pve::storage::RbdStorage;
+use crate::facts::pve::version::Version;
 use crate::read::pve::hosts::monitor;
+use crate::read::pve::packages::has_version;
 use crate::sys::limited_read::read_config_text;
 use crate::sys::root::Root;
 use std::fs;
@@ -14,6 +16,9 @@ use std::path::PathBuf;
 
 /// The ceph.conf of the node's own cluster.
 const OWN_CONF: &str = "/etc/pve/ceph.conf";
+
+/// The first version of libpve-storage-perl that leaves the authentication to that file.
+const AUTHENTICATION_BY_CONF: Version = [9, 1, 12];
 
 /// Returns the options Proxmox VE uses to connect to the storage's cluster. Fails if it cannot tell
 /// whether a file exists.
@@ -27,17 +32,33 @@ pub fn connection(root: &Root, storage: &RbdStorage) -> Result<Connection, Failu
     };
     let monitors = storage.monhost.as_deref().map(mon_host);
     let user = storage.username.clone().filter(|user| user != "0");
+    let user = user.unwrap_or_else(|| ADMIN.to_owned());
     Ok(Connection {
+        conf_authentication: match storage.monhost {
+            None => conf_authentication(root, &user)?,
+            Some(_) => None,
+        },
         needs_conf_option: match storage.monhost {
             None => needs_conf_option(root),
             Some(_) => !default_conf(root).exists(),
         },
         conf,
         mon_host: monitors.filter(|list| is_true(list.as_bytes())),
-        user: user.unwrap_or_else(|| "admin".to_owned()),
+        user,
         keyring: existing(root, &format!("{private}.keyring"))?,
         ..Connection::default()
     })
+}
+
+/// Returns what the own cluster's ceph.conf says of a user's authentication, if the installed
+/// Proxmox VE goes by that. Like Proxmox VE, it takes an unreadable file for an empty one.
+fn conf_authentication(root: &Root, user: &str) -> Result<Option<String>, Failure> {
+    let text = read_config_text(root.path(OWN_CONF)).unwrap_or_default();
+    let mut lines = settings(&text, "auth_client_required");
+    lines.retain(|line| !line.value.is_empty());
+    let Some(line) = effective_setting(&lines, user) else { return Ok(None) };
+    let goes_by_conf = has_version(root, "libpve-storage-perl", AUTHENTICATION_BY_CONF);
+    Ok(goes_by_conf.map_err(|failure| failure.on(Origin::Own))?.then(|| line.value.clone()))
 }
 
 /// Whether a plain `ceph` on this node misses the node's own cluster. Proxmox VE links Ceph's
@@ -98,6 +119,24 @@ mod tests {
         let user = "--auth_client_required cephx -n client.admin";
         let expected = format!("-p p --namespace ns -c {conf} {user} --keyring {keyring}");
         assert_eq!(rbd_arguments(&storage, &found).join(" "), expected);
+    }
+
+    #[test]
+    fn since_9_3_the_own_clusters_conf_decides_on_cephx() {
+        let (own, far) = ("rbd: ceph\n\tusername vms\n", "rbd: ceph\n\tmonhost 127.0.0.9\n");
+        for (version, storage, conf, expected) in [
+            ("9.1.12", own, "[global]\nauth client required = cephx\n", (None, true)),
+            ("9.1.12", own, "[client.vms]\nauth_client_required = none\n", (None, false)),
+            ("9.1.12", own, "[client.b]\nauth_client_required = cephx\n", (Some("none"), false)),
+            ("9.1.12", own, "[global]\nauth_client_required =\n", (Some("none"), false)),
+            ("9.1.12", far, "[global]\nauth_client_required = cephx\n", (Some("none"), false)),
+            ("9.1.11", own, "[global]\nauth_client_required = cephx\n", (Some("none"), false)),
+        ] {
+            let status = format!("Package: libpve-storage-perl\nVersion: {version}\n");
+            let (_directory, root) = tree(&[(OWN_CONF, conf), ("/var/lib/dpkg/status", &status)]);
+            let found = connection(&root, &section(storage)).unwrap();
+            assert_eq!((found.authentication(), found.offers_key()), expected, "{version} {conf}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::read::pve::node::{GuestFile, node_name, running};
 use crate::read::pve::start_config::start_config;
 use crate::read::pve::storage::{OtherStorage, StorageConfig, allows, volume_type, volume_types};
 use crate::read::pve::unknown_keys::unknown_key_notes;
-use crate::read::pve::vm_setting::cicustom;
+use crate::read::pve::vm_setting::{cicustom, is_uuid};
 use crate::read::pve::{boot_order, firmware, qemu};
 use crate::settings::trigger::WhichStart;
 use crate::sys::limited_read::read_config;
@@ -459,9 +459,7 @@ fn is_unopened<'c>(
 /// (`PVE::QemuServer`, `$smbios1_fmt`).
 fn uuid(value: &[u8]) -> Option<String> {
     let found = value.split(|byte| *byte == b',').find_map(|part| part.strip_prefix(b"uuid="))?;
-    let is_uuid =
-        found.len() == 36 && found.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
-    is_uuid.then(|| lossy(found).to_lowercase())
+    is_uuid(found).then(|| lossy(found).to_lowercase())
 }
 
 /// Returns a note if `args` names an RBD image. `args` goes to QEMU unchanged, so Proxmox VE does
@@ -516,16 +514,11 @@ fn volume_refusal(kind: Kind, storages: &StorageConfig, line: &VolumeLine<'_>) -
 
 fn storage_refusal(node: &str, storages: &StorageConfig, line: &VolumeLine<'_>) -> Option<Refusal> {
     let (storage, _) = line.volume()?;
-    let rules = storages.rules(storage)?;
-    if rules.disabled {
-        let message = format!("storage '{storage}' is disabled");
-        return Some(line.refusal(storage, RefusalKind::StorageDisabled, message));
-    }
-    if rules.nodes.is_none_or(|nodes| nodes.iter().any(|name| name == node)) {
-        return None;
-    }
-    let message = format!("storage '{storage}' is not available on node '{node}'");
-    Some(line.refusal(storage, RefusalKind::StorageNotOnNode, message))
+    let kind = match storages.rules(storage)?.disabled {
+        true => RefusalKind::StorageDisabled,
+        false => RefusalKind::StorageNotOnNode,
+    };
+    Some(line.refusal(storage, kind, storages.why_off(storage, node)?))
 }
 
 #[cfg(test)]
@@ -661,7 +654,8 @@ mod tests {
             ("", idle),
             ("bios: seabios\n", idle),
             ("bios: ovmf\n", open),
-            ("bios: ovmf\nbios: junk\n", open),
+            ("bios: ovmf\nbios: junk\n", idle),
+            ("bios: \"ovmf\"\n", open),
             ("bios: ovmf\namd-sev: type=snp\n", idle),
             ("bios: ovmf\namd-sev: std\n", open),
             ("bios: ovmf\nintel-tdx: tdx\n", idle),

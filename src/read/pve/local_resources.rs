@@ -16,10 +16,10 @@ use crate::rbd::findings::Severity;
 use crate::read::pve::config::{self, GuestSection};
 use crate::read::pve::guest::{drives, machine};
 use crate::read::pve::qemu::pinned;
-use crate::read::pve::resource_lines::rejection;
 use crate::read::pve::sections::{Section, mappings, sections};
 use crate::read::pve::start_config::start_config;
 use crate::read::pve::storage::StorageConfig;
+use crate::read::pve::vm_setting::rejection;
 use crate::settings::trigger::WhichStart;
 use crate::sys::memory::with_swap;
 use crate::sys::root::{Root, names};
@@ -156,7 +156,7 @@ fn of_qemu(main: &GuestSection) -> impl Iterator<Item = (&'static str, LocalReso
     let needs = [
         ("cores", processors(main).map(LocalResource::Processors)),
         ("kvm", uses_kvm.then_some(LocalResource::Kvm)),
-        ("memory", named_memory(main).map(LocalResource::Memory)),
+        ("memory", named_memory(Kind::Qemu, main).map(LocalResource::Memory)),
         ("machine", machine),
     ];
     needs.into_iter().filter_map(|(key, what)| Some((key, what?)))
@@ -202,11 +202,11 @@ fn processors(main: &GuestSection) -> Option<u64> {
 /// Returns a guest's memory in bytes. The default is 512 MiB.
 pub fn memory(kind: Kind, config: &[u8]) -> u64 {
     let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
-    named_memory(&main).unwrap_or(512 << 20)
+    named_memory(kind, &main).unwrap_or(512 << 20)
 }
 
-fn named_memory(main: &GuestSection) -> Option<u64> {
-    let value = lossy(&main.last("memory")?.value);
+fn named_memory(kind: Kind, main: &GuestSection) -> Option<u64> {
+    let value = lossy(main.setting(kind, "memory")?);
     let mebibytes: u64 = option(&value, "current").or_else(|| first(&value))?.parse().ok()?;
     mebibytes.checked_mul(1 << 20)
 }

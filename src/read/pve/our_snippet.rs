@@ -56,7 +56,7 @@ pub fn snippet_for(storage: &str, own_script: Option<&str>) -> Result<String, St
     Ok(format!("{storage}:snippets/{file}"))
 }
 
-/// The snippet's volume ID on the default storage, for a guest without a script.
+/// The snippet's volume ID on its usual storage, for a guest without a script.
 pub const ON_LOCAL: &str = "local:snippets/rbd-preflight";
 
 /// Returns the volume IDs of our snippet that the cluster's guests name, also in a snapshot. Skips

@@ -1,11 +1,11 @@
-//! Validates the config lines that ask for a node's resources: devices, processors, memory and the
+//! Validates the config lines that ask for a node's resources: devices, memory and the
 //! machine version. Proxmox VE starts a VM without a line that it rejects.
 //!
 //! From `PVE::QemuServer` (`check_type`) and its `Network`, `PCI`, `USB`, `Virtiofs`, `Machine` and
 //! `Memory`.
 
 use crate::facts::pve::config_types::{Dropped, Kind};
-use crate::facts::pve::perl::{PerlPattern, all_blank, boolean, excerpt, lossy};
+use crate::facts::pve::perl::{PerlPattern, all_blank, lossy};
 use crate::read::pve::property::ValueType::{Alias, Boolean, Enum, Integer, Valid};
 use crate::read::pve::property::{self, Schema, ValueType};
 use std::ops::RangeInclusive;
@@ -20,9 +20,6 @@ pub(super) fn rejection(kind: Kind, key: &str, value: &[u8]) -> Option<Dropped> 
         let has_slot = (0..slots).any(|slot| slot.to_string() == key[family.len()..]);
         rejected.or_else(|| (!has_slot).then(|| uncertain(format!("version 9.2 has no {key}"))))
     };
-    let unless = |is_valid: bool, wanted: &str| {
-        (!is_valid).then(|| Dropped::wrong(format!("`{}` is not {wanted}", excerpt(value))))
-    };
     match (kind, family, key) {
         // A container keeps an invalid line, and what its start makes of that is not known.
         (Kind::Lxc, "net", _) => device(32, by(&CONTAINER_NET)).map(|it| uncertain(it.why)),
@@ -33,10 +30,6 @@ pub(super) fn rejection(kind: Kind, key: &str, value: &[u8]) -> Option<Dropped> 
         (_, "virtiofs", _) => device(10, by(&VIRTIOFS)),
         (.., "machine") => by(&MACHINE),
         (.., "memory") => by(&MEMORY),
-        (.., "cores" | "sockets" | "smp") => {
-            unless(value.iter().all(u8::is_ascii_digit), "a number")
-        }
-        (.., "kvm") => unless(boolean(value).is_some(), "a boolean"),
         _ => None,
     }
 }

@@ -1,24 +1,20 @@
-//! Checks the files that a guest's start needs: hookscripts, cloud-init snippets, ISO images,
-//! file-based disks and firmware.
-//!
-//! The hookscript checks follow `PVE::GuestHelpers::check_hookscript`, which Proxmox VE runs when a
-//! hookscript is set and again before every call.
+//! Checks the files that a guest's start needs: cloud-init snippets, ISO images, file-based disks
+//! and firmware. For its scripts it asks [`hookscript`].
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, cause_text, error_text};
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::excerpt;
-use crate::facts::pve::snippet::{FIRMWARE, OWN_SCRIPT, SnippetFacts, UnmountedStorage, parse};
+use crate::facts::pve::snippet::{FIRMWARE, SnippetFacts, UnmountedStorage, parse};
 use crate::facts::pve::volume::own_file;
 use crate::read::pve::firmware;
+use crate::read::pve::hookscript::{self, Caller};
 use crate::read::pve::mounts::Mounts;
 use crate::read::pve::storage::{OtherStorage, StorageConfig};
 use crate::sys::process::{self, Status};
 use crate::sys::root::Root;
-use std::ffi::OsStr;
 use std::fs::Metadata;
-use std::io::{BufRead, BufReader, ErrorKind, Read};
-use std::os::unix::ffi::OsStrExt;
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::mpsc;
@@ -45,13 +41,12 @@ pub fn check_snippets(
             refused,
             unmounted,
             missing_interpreter: None,
+            fault: None,
         })
     };
-    let script = |option: &str, volid: &str| {
-        refused(option, volid, hookscript).or_else(|| unrunnable(root, storages, option, volid))
-    };
-    let named = guest.hookscript.iter().filter_map(|volid| script("hookscript", volid));
-    let own_script = own_script.and_then(|volid| script(OWN_SCRIPT, volid));
+    let script = |caller, volid| hookscript::trouble(root, storages, &guest.node, caller, volid);
+    let named = guest.hookscript.iter().filter_map(|volid| script(Caller::ProxmoxVe, volid));
+    let own_script = own_script.and_then(|volid| script(Caller::Snippet, volid));
     let parts = guest.cicustom.iter();
     let parts = parts.filter_map(|(part, id)| refused(&format!("cicustom {part}"), id, cicustom));
     let isos = guest.isos.iter().filter_map(|(key, volid)| refused(key, volid, iso));
@@ -94,81 +89,14 @@ fn missing_firmware(root: &Root, path: &str) -> Option<SnippetFacts> {
         refused,
         unmounted: None,
         missing_interpreter: None,
+        fault: None,
     })
-}
-
-/// Like [`check`], but reports a file that cannot be checked as unknown instead of refused.
-fn hookscript(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
-    let path = file(storages, volid)?;
-    let why = match stat(root, &path).map_err(Reading::Unknown)? {
-        Some(FoundFile { file: true, executable: true }) => return Ok(()),
-        Some(FoundFile { file: true, .. }) => "is not executable",
-        _ => "does not exist",
-    };
-    Err(Reading::Known(format!("script '{}' {why} ({path})", excerpt(volid.as_bytes()))))
-}
-
-/// Reports an executable script whose interpreter is missing.
-fn unrunnable(
-    root: &Root,
-    storages: &StorageConfig,
-    option: &str,
-    volid: &str,
-) -> Option<SnippetFacts> {
-    let path = path(storages, volid).ok()?;
-    let real = root.path(&path);
-    let look = move || missing_interpreter(&first_line(&real)?);
-    let interpreter = in_time(&path, look).ok()??;
-    Some(SnippetFacts {
-        option: option.to_owned(),
-        volid: volid.to_owned(),
-        refused: Reading::Known(format!("{path} begins with `#!{interpreter}`")),
-        unmounted: None,
-        missing_interpreter: Some(interpreter),
-    })
-}
-
-/// Returns what follows `#!` in a script's first line.
-fn first_line(script: &Path) -> Option<Vec<u8>> {
-    let mut first = Vec::new();
-    let file = std::fs::File::open(script).ok()?;
-    BufReader::new(file.take(LONGEST_FIRST_LINE)).read_until(b'\n', &mut first).ok()?;
-    Some(first.strip_circumfix(b"#!", b"\n")?.to_vec())
-}
-
-/// Returns the interpreter of a [`first_line`] if it certainly does not exist. To the kernel, a
-/// carriage return is part of the name.
-fn missing_interpreter(line: &[u8]) -> Option<String> {
-    let name = line.split(|byte| b" \t\0".contains(byte)).find(|word| !word.is_empty())?;
-    let path = Path::new(OsStr::from_bytes(name));
-    let is_missing =
-        std::fs::metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-    (path.is_absolute() && is_missing).then(|| name.escape_ascii().to_string())
 }
 
 /// For root, any execute bit is enough.
 fn is_executable(meta: &Metadata) -> bool {
     meta.permissions().mode() & 0o111 != 0
 }
-
-/// Returns the likely reason why an executable script has failed to run, where the error is only
-/// "No such file or directory" or "Permission denied". It is no forecast: `#!/usr/bin/perl -w`
-/// works with Windows line endings.
-pub fn why_it_failed(script: &Path) -> Option<String> {
-    let mounted = nix::sys::statvfs::statvfs(script).ok()?;
-    if mounted.flags().contains(nix::sys::statvfs::FsFlags::ST_NOEXEC) {
-        return Some("is on a file system that is mounted with noexec".to_owned());
-    }
-    let line = first_line(script)?;
-    if line.ends_with(b"\r") {
-        let why = r"has Windows line endings: `sed -i 's/\r$//'` fixes that";
-        return Some(why.to_owned());
-    }
-    Some(format!("needs {}, which is not there", missing_interpreter(&line)?))
-}
-
-/// The kernel reads no more of a script's first line (`BINPRM_BUF_SIZE`).
-const LONGEST_FIRST_LINE: u64 = 256;
 
 /// `PVE::QemuServer::Cloudinit::read_cloudinit_snippets_file`: the storage is activated, which
 /// mounts it, and the file read.
@@ -253,7 +181,7 @@ fn is_there(
 
 /// Returns the snippet's file, or the error from [`path`]. The result is unknown for a third-party
 /// plugin's storage.
-fn file(storages: &StorageConfig, volid: &str) -> Result<String, Reading<String>> {
+pub(super) fn file(storages: &StorageConfig, volid: &str) -> Result<String, Reading<String>> {
     path(storages, volid).map_err(|why| match is_on_plugin(storages, volid) {
         true => {
             Reading::Unknown(Failure::new(format!("look for {}", excerpt(volid.as_bytes())), why))
@@ -262,9 +190,9 @@ fn file(storages: &StorageConfig, volid: &str) -> Result<String, Reading<String>
     })
 }
 
-struct FoundFile {
-    file: bool,
-    executable: bool,
+pub(super) struct FoundFile {
+    pub file: bool,
+    pub executable: bool,
 }
 
 /// Whether a path exists. Unknown if its file server does not respond.
@@ -286,7 +214,7 @@ fn ask_server(root: &Root, path: &str) -> Result<(), Failure> {
 }
 
 /// Stats a path, with [`STAT_TIMEOUT`] as the timeout. Returns `None` if it does not exist.
-fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
+pub(super) fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
     if is_remote(root, path) {
         ask_server(root, path)?;
     }
@@ -301,7 +229,7 @@ fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
 }
 
 /// Looks at a path on a thread that is abandoned after [`STAT_TIMEOUT`].
-fn in_time<T: Send + 'static>(
+pub(super) fn in_time<T: Send + 'static>(
     path: &str,
     look: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
@@ -314,8 +242,8 @@ fn in_time<T: Send + 'static>(
     })
 }
 
-/// Returns a snippet's path as Proxmox VE resolves it, or why it has none. Proxmox VE does not
-/// check whether the storage is enabled or mounted.
+/// Returns a snippet's path as Proxmox VE resolves it, or why it has none. It does not matter
+/// whether the storage is enabled or mounted.
 pub fn path(storages: &StorageConfig, volid: &str) -> Result<String, String> {
     let Some((storage, name)) = parse(volid) else {
         return Err(format!("'{}' is not in the snippets directory", excerpt(volid.as_bytes())));
@@ -399,7 +327,8 @@ mod tests {
             put(&root, "/x", text);
             set_mode(&root, "/x", mode);
             assert_eq!(refused().is_empty(), mode != 0o644, "{text}");
-            let refused = refused() + &why_it_failed(&root.path("/x")).unwrap_or_default();
+            let refused =
+                refused() + &hookscript::why_it_failed(&root.path("/x")).unwrap_or_default();
             assert!(refused.contains(why), "{text}: {refused}");
             assert_eq!(refused.is_empty(), why.is_empty(), "{text}: {refused}");
         }
@@ -449,7 +378,7 @@ mod tests {
         assert_eq!(script("aa:snippets/plain"), refused("hookscript", plain));
         let none = "storage 'none' does not exist";
         assert_eq!(script("none:snippets/x"), refused("hookscript", none));
-        // Proxmox VE mounts nothing for a hookscript.
+        // Before 9.3, Proxmox VE mounts nothing for a hookscript.
         let far = "script 'far:snippets/x' does not exist (/mnt/far/snippets/x)";
         assert_eq!(script("far:snippets/x"), refused("hookscript", far));
         assert_eq!(script("cc:snippets/x"), unknown("hookscript"));

@@ -4,7 +4,6 @@
 //! `PVE::QemuConfig::__snapshot_rollback_hook`, `PVE::LXC::vm_start`.
 
 use crate::facts::pve::config_types::Kind;
-use crate::facts::pve::perl::{boolean, is_true};
 use crate::read::pve::config::{GuestConfig, GuestSection, KeyValue, SectionKind};
 use crate::settings::trigger::WhichStart;
 
@@ -24,11 +23,11 @@ pub fn start_config(kind: Kind, config: &GuestConfig, start: WhichStart) -> Gues
         WhichStart::Rollback => of_vm("parent").and_then(|name| snapshot(config, name)),
         WhichStart::Next | WhichStart::Begun => None,
     };
-    if let Some(saved) = saved_from.and_then(|section| section.last("runningmachine")) {
-        main.entries.push(KeyValue { key: "machine".to_owned(), ..saved.clone() });
+    if let Some(saved) = saved_from.and_then(|section| section.setting(kind, "runningmachine")) {
+        main.entries.push(KeyValue { line: 0, key: "machine".to_owned(), value: saved.to_vec() });
     }
     // A template starts only for a backup, and then on the latest machine version.
-    if of_vm("template").is_some_and(|text| boolean(text).unwrap_or(is_true(text))) {
+    if kind == Kind::Qemu && config.main.is_on(kind, "template") {
         main.entries.retain(|entry| entry.key != "machine");
     }
     main

@@ -5,26 +5,38 @@ use crate::change::steps::attach_step::AttachStep;
 use crate::facts::pve::our_snippet::ours;
 use crate::journal::new_run_id;
 use crate::rbd::findings::Advice;
+use crate::read::pve::ignored_lines::vanished_settings;
 use crate::read::pve::load::load;
+use crate::read::pve::werror::WerrorSetting;
 use crate::sys::process::Failed;
 use crate::sys::root::Root;
 use crate::tools::attach::change::set_hookscript;
 use crate::tools::attach::plan::{AttachFacts, with_own_script};
-use crate::tools::attach::read::read_pausing;
+use crate::tools::attach::read::read_config;
 use crate::tools::attach::report::{AttachOutcome, AttachRow};
 use anyhow::{Result, bail};
 
 /// Changes a guest, verifies its config, and puts the result into its `row`.
 pub fn apply_steps(root: &Root, steps: &[AttachStep], done: &str, row: &mut AttachRow) {
     let (facts, run) = (&row.guest, new_run_id());
+    let before = read_config(root, facts.vmid).unwrap_or_default();
     let result = steps.iter().try_for_each(|step| set_hookscript(root, facts, step, &run));
     match result.and_then(|()| verify(root, facts, steps)) {
         Ok(own_script) => {
             row.outcome = AttachOutcome::Done;
-            row.text = describe(done, steps, own_script.as_deref());
+            row.text = describe(done, steps, own_script.as_deref())
+                + &unforeseen_losses(root, facts, &before);
         }
         Err(error) => (row.outcome, row.text) = failure(&error),
     }
+}
+
+/// Names the settings that the guest's config has lost since `before`, unless a warning has.
+fn unforeseen_losses(root: &Root, facts: &AttachFacts, before: &[u8]) -> String {
+    let Ok(after) = read_config(root, facts.vmid) else { return String::new() };
+    let mut lost = vanished_settings(facts.kind, before, &after);
+    lost.retain(|line| facts.ignored_lines.iter().all(|named| named.number != line.number));
+    lost.iter().map(|line| format!("; Proxmox VE has deleted the invalid {line}")).collect()
 }
 
 /// Checks that the config was changed as planned, and returns the guest's own script, if any.
@@ -41,7 +53,7 @@ fn verify(root: &Root, facts: &AttachFacts, steps: &[AttachStep]) -> Result<Opti
         bail!("Proxmox VE reported success, but its config names the hookscript {found}");
     }
     if steps.iter().any(|step| matches!(step, AttachStep::Pause(_)))
-        && !read_pausing(root, &guest)?.missing.is_empty()
+        && !WerrorSetting::read(&guest, &read_config(root, facts.vmid)?).missing.is_empty()
     {
         bail!(
             "Proxmox VE reported success, but its config does not have the options that pause the \

@@ -15,7 +15,8 @@ use crate::commands::stderr_width;
 use crate::facts::pve::our_snippet::ours;
 use crate::rbd::findings::Advice;
 use crate::rbd::identity::Same;
-use crate::read::pve::our_snippet::{ON_LOCAL, Presence};
+use crate::read::pve::our_snippet::Presence;
+use crate::read::pve::snippet_storage::packaged_snippet;
 use crate::read::pve::storage::StorageConfig;
 use crate::report::layout::{hanging, listed};
 use crate::report::text;
@@ -27,7 +28,7 @@ use crate::tools::attach::next_starts::foreseen_refusals;
 use crate::tools::attach::plan::{AttachDecision, AttachFacts};
 use crate::tools::attach::read::{AttachContext, is_recorded};
 use crate::tools::attach::report::{AttachOutcome, AttachReport, AttachRow, OWN_COMMAND};
-use crate::tools::attach::warnings::{LIMITS, RENAMED, template_warning};
+use crate::tools::attach::warnings::{LIMITS, RENAMED, lost_line_warnings, template_warning};
 use crate::tools::attach::write_record::add_to_record;
 use anyhow::Result;
 use std::collections::BTreeSet;
@@ -127,7 +128,7 @@ impl AttachBatch {
         self.report.nodes =
             other_nodes::ask(root, &self.places(&here.storages)?, SnippetRequest::Ask);
         if self.only_new {
-            self.wait_for_offline_nodes();
+            self.wait_for_offline_nodes(&packaged_snippet(root, &here.storages));
         }
         let not_found = not_found(root)
             .map(|(why, command)| format!("{why}: {}", Advice::InstallProgram { command }.text()));
@@ -152,6 +153,7 @@ impl AttachBatch {
         let has_script = self.newcomers().any(|facts| facts.hookscript.is_some());
         warnings.extend(has_script.then(|| RENAMED.to_owned()));
         warnings.extend(template_warning(self.newcomers()).into_iter().chain(refusals));
+        warnings.extend(lost_line_warnings(&self.guests));
         if manner.yes && !manner.dry_run && !manner.json {
             // With --yes, the report comes only after the change.
             warnings.iter().for_each(|text| errln!("{}", hanging("", text, stderr_width())));
@@ -216,10 +218,10 @@ impl AttachBatch {
     }
 
     /// While a node is offline, skips guests that need a copy of the snippet other than the
-    /// packaged one. They might not start on that node, and warnings from the timer go unread.
-    fn wait_for_offline_nodes(&mut self) {
+    /// `packaged` one. They might not start on that node, and warnings from the timer go unread.
+    fn wait_for_offline_nodes(&mut self, packaged: &str) {
         let Some(offline) = self.report.nodes.iter().find(|node| !node.online) else { return };
-        let needs_copy = |step: &AttachStep| step.sets().is_some_and(|volid| volid != ON_LOCAL);
+        let needs_copy = |step: &AttachStep| step.sets().is_some_and(|volid| volid != packaged);
         for (_, decision) in &mut self.guests {
             if matches!(decision, AttachDecision::Change(steps) if steps.iter().any(needs_copy)) {
                 let node = &offline.node;
@@ -300,10 +302,10 @@ impl AttachBatch {
 
 /// Returns the command line that plans the same change for one guest.
 fn command_for(options: &Attach, vmid: u32) -> String {
-    let command = match options.storage.as_str() {
+    let command = match &options.storage {
         _ if options.update => "attach --update".to_owned(),
-        "local" => format!("attach {vmid}"),
-        storage => format!("attach {vmid} --storage {}", quoted(storage)),
+        None => format!("attach {vmid}"),
+        Some(storage) => format!("attach {vmid} --storage {}", quoted(storage)),
     };
     let pause = if options.pause_on_error { " --pause-on-error" } else { "" };
     let insist = if options.even_if_missing { " --even-if-missing" } else { "" };

@@ -4,7 +4,7 @@ use crate::base::exit::{Exit, exit_of};
 use crate::base::plain::plain;
 use crate::base::reading::error_text;
 use crate::commands::cli::{Attach, ChangeOptions, Detach, GuestArguments};
-use crate::commands::snippet::SnippetPlace;
+use crate::commands::snippet::{ChosenStorage, SnippetPlace};
 use crate::facts::pve::our_snippet::ours;
 use crate::rbd::findings::Advice;
 use crate::read::pve::our_snippet::named_by_guests;
@@ -14,11 +14,13 @@ use crate::tools::attach::batch::{AttachBatch, record_guests};
 use crate::tools::attach::journaled::JournaledGuests;
 use crate::tools::attach::local_copies::{copy_at_boot, copy_unattended, place_snippets};
 use crate::tools::attach::map_options::DueRestorations;
-use crate::tools::attach::plan::{self, AttachDecision, AttachFacts, with_pause};
+use crate::tools::attach::plan::{
+    self, AttachDecision, AttachFacts, keep_ignored_lines, with_pause,
+};
 use crate::tools::attach::read::AttachContext;
 use crate::tools::attach::report::{AttachOutcome, AttachReport};
 use crate::tools::attach::running_guests::record_running_guests;
-use crate::tools::attach::warnings::cache_warning;
+use crate::tools::attach::warnings::{cache_warning, lost_line_warnings};
 use anyhow::Result;
 use std::collections::BTreeSet;
 
@@ -44,14 +46,21 @@ fn attach_guests(root: &Root, options: &Attach) -> Result<Exit> {
     if options.new {
         here.journaled = read_journal(root, &options.manner);
     }
-    let storage_warning = SnippetPlace::on(&here.storages, &options.storage)?.1;
+    let chosen = ChosenStorage::choose(root, &here.storages, options.storage.as_deref())?;
+    let storage = &chosen.place.storage;
     let mut batch = AttachBatch::plan(&here, "attached", |facts| {
         let decide = if options.new { plan::attach_if_new } else { plan::attach };
-        match decide(facts, &options.storage, &here.extent) {
-            decision @ AttachDecision::Nothing(_) if options.new => decision,
+        let decision = match decide(facts, storage, &here.extent) {
+            decision @ AttachDecision::Nothing(_) if options.new => return decision,
+            AttachDecision::Change(_) | AttachDecision::Nothing(_)
+                if let Some(why) = &chosen.refusal =>
+            {
+                AttachDecision::Refuse(format!("Proxmox VE does not run the snippet: {why}"))
+            }
             decision if options.pause_on_error => with_pause(decision, facts),
             decision => decision,
-        }
+        };
+        keep_ignored_lines(decision, facts)
     })?;
     batch.only_new = options.new;
     // The timer runs every few minutes, and most runs need neither a report nor the other nodes.
@@ -73,12 +82,11 @@ fn attach_guests(root: &Root, options: &Attach) -> Result<Exit> {
     }
     if here.extent.all {
         // Guests of other nodes may migrate here.
-        let of_storage =
-            |volid: &String| ours(volid).is_some_and(|ours| ours.storage == options.storage);
+        let of_storage = |volid: &String| ours(volid).is_some_and(|ours| ours.storage == *storage);
         batch.asked = named_by_guests(root)?.into_iter().filter(of_storage).collect();
     }
-    if !batch.names().is_empty() {
-        batch.report.notes.extend(storage_warning);
+    if !batch.names().is_empty() || chosen.refusal.is_some() {
+        batch.report.notes.extend(chosen.warnings);
     }
     let selected: BTreeSet<u32> = batch.guests.iter().map(|(facts, _)| facts.vmid).collect();
     let exit = batch.attach(&here, options)?;
@@ -129,7 +137,7 @@ fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
             // A guest without RBD disks that is attached was attached on purpose.
             Some(ours) => {
                 let facts = AttachFacts { has_rbd: true, off: false, ..facts.clone() };
-                plan::attach(&facts, &ours.storage, &here.extent)
+                keep_ignored_lines(plan::attach(&facts, &ours.storage, &here.extent), &facts)
             }
             None => AttachDecision::Nothing("not attached".to_owned()),
         }
@@ -164,6 +172,7 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
     }
     batch.elsewhere(here.count_attached_others(), "detach");
     batch.describe_plan();
+    batch.report.notes.extend(lost_line_warnings(&batch.guests));
     let other_notes = batch.report.notes.len();
     let mut asks = false;
     if options.manner.dry_run || !options.manner.yes {

@@ -8,7 +8,7 @@ use crate::change::snippet::install_snippet;
 use crate::commands::cli::{Attach, ChangeOptions};
 use crate::commands::complain;
 use crate::commands::confirm::confirm;
-use crate::commands::snippet::{Placed, SnippetPlace};
+use crate::commands::snippet::{ChosenStorage, Placed, SnippetPlace};
 use crate::read::pve::node::pve_has_quorum;
 use crate::read::pve::our_snippet::named_by_guests;
 use crate::read::pve::snippet::is_remote;
@@ -27,13 +27,14 @@ const BOOT_LIMIT: Duration = Duration::from_secs(5);
 /// during package installation, so it needs neither quorum nor the other nodes.
 pub fn place_snippets(root: &Root, options: &Attach) -> Result<Exit> {
     let storages = storage::load(root)?;
-    let (place, storage_warning) = SnippetPlace::on(&storages, &options.storage)?;
+    let ChosenStorage { place, warnings, .. } =
+        ChosenStorage::choose(root, &storages, options.storage.as_deref())?;
     let is_there = match place.is_dangling_link(root) {
         // The link may point to a storage that is not mounted at the moment.
         true => Err(anyhow!("{} is a broken link; it is left as it is", place.path)),
         false => place.is_there(root, &storages),
     };
-    let copies = missing_copies(root, &storages, Some(&options.storage));
+    let copies = missing_copies(root, &storages, Some(&place.storage));
     let own = matches!(is_there, Ok(false)).then_some(&place);
     let others = copies.iter().flatten().filter(|copy| **copy != place);
     let missing: Vec<SnippetPlace> = own.into_iter().chain(others).cloned().collect();
@@ -42,11 +43,7 @@ pub fn place_snippets(root: &Root, options: &Attach) -> Result<Exit> {
     if is_there? {
         snippets.insert(0, place.placed("is at"));
     }
-    let report = AttachReport {
-        snippets,
-        notes: storage_warning.into_iter().collect(),
-        ..AttachReport::default()
-    };
+    let report = AttachReport { snippets, notes: warnings, ..AttachReport::default() };
     report.show(&options.manner);
     Ok(exit)
 }

@@ -6,6 +6,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::legacy::own_script_files::{self, LegacyOwnScript, ScriptOwner};
 use crate::rbd::findings::Advice;
 use crate::rbd::identity::Same;
+use crate::read::pve::ignored_lines::IgnoredLine;
 use crate::read::pve::werror::WerrorSetting;
 use crate::tools::attach::record::{AttachRecord, RecordedGuest};
 use serde::Serialize;
@@ -45,6 +46,9 @@ pub struct AttachFacts {
     /// Its disks that can pause it at an I/O error.
     #[serde(skip)]
     pub pausing: WerrorSetting,
+    /// The lines that its config loses when Proxmox VE writes it.
+    #[serde(skip)]
+    pub ignored_lines: Vec<IgnoredLine>,
 }
 
 impl AttachFacts {
@@ -69,8 +73,8 @@ pub struct Hookscript {
 pub enum ScriptTrouble {
     /// Its file cannot be looked at, so it may well work.
     NotLocated(String),
-    /// Proxmox VE rejects it with this error.
-    Rejected(String),
+    /// Proxmox VE rejects it with this error. The advice is for a script that is not just missing.
+    Rejected(String, Option<Advice>),
 }
 
 /// The scope of an `attach` or `detach` command.
@@ -90,6 +94,13 @@ pub enum AttachDecision {
     Skip(String),
     /// It cannot be done now, and why.
     Refuse(String),
+}
+
+impl AttachDecision {
+    /// Whether Proxmox VE writes the guest's config anew for it.
+    pub fn writes_config(&self) -> bool {
+        matches!(self, Self::Change(steps) if steps.iter().any(|step| step.recorded().is_some()))
+    }
 }
 
 /// Plans how to make our snippet on `storage` the guest's hookscript.
@@ -116,8 +127,8 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
                 format!("its hookscript {volid} cannot be located, and stays as it is: {why}");
             return AttachDecision::Refuse(why);
         }
-        Some(Hookscript { trouble: Some(ScriptTrouble::Rejected(why)), .. }) => {
-            return rejected(facts, why);
+        Some(Hookscript { trouble: Some(ScriptTrouble::Rejected(why, advice)), .. }) => {
+            return rejected(facts, why, advice.as_ref());
         }
         script => (script.as_ref().map(|script| script.volid.clone()), forget(facts)),
     };
@@ -204,14 +215,40 @@ pub fn with_pause(decision: AttachDecision, facts: &AttachFacts) -> AttachDecisi
     }
 }
 
+/// Refuses a change that would certainly cost the guest's config some of its lines.
+pub fn keep_ignored_lines(decision: AttachDecision, facts: &AttachFacts) -> AttachDecision {
+    let lost = Vec::from_iter(facts.ignored_lines.iter().filter(|line| line.is_certain));
+    if lost.is_empty() || !decision.writes_config() {
+        return decision;
+    }
+    AttachDecision::Refuse(format!(
+        "`{} set` would delete lines of its config that Proxmox VE ignores: {}. Correct them, or \
+            put `#` before them, which keeps them among the guest's notes",
+        facts.kind.tool(),
+        named_lines(&lost)
+    ))
+}
+
+/// Names the first few of these lines.
+fn named_lines(lines: &[&IgnoredLine]) -> String {
+    const MOST: usize = 10;
+    let mut named = Vec::from_iter(lines.iter().take(MOST).map(ToString::to_string));
+    named.extend((lines.len() > MOST).then(|| format!("{} more", lines.len() - MOST)));
+    named.join("; ")
+}
+
 /// Plans how to restore the guest's original hookscript, or remove ours if it had none.
 pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
     if facts.node != extent.node {
         return elsewhere(facts, "detach");
     }
     let (own_script, cleanup) = match &facts.hookscript {
-        Some(Hookscript { ours: true, trouble: Some(ScriptTrouble::Rejected(why)), .. }) => {
-            return rejected(facts, why);
+        Some(Hookscript {
+            ours: true,
+            trouble: Some(ScriptTrouble::Rejected(why, advice)),
+            ..
+        }) => {
+            return rejected(facts, why, advice.as_ref());
         }
         Some(script) if script.ours => match kept(facts, script, extent) {
             Ok(kept) => kept,
@@ -230,12 +267,13 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
     change(facts, std::iter::once(step).chain(cleanup).collect())
 }
 
-fn rejected(facts: &AttachFacts, why: &str) -> AttachDecision {
+fn rejected(facts: &AttachFacts, why: &str, advice: Option<&Advice>) -> AttachDecision {
     let delete = AttachStep::Delete.line(facts.kind, facts.vmid);
-    AttachDecision::Refuse(format!(
-        "Proxmox VE cannot run the guest's own hookscript: {why}; fix that, or, only if nobody \
-            needs the script, remove it: {delete}"
-    ))
+    let cure = match advice {
+        Some(advice) => format!(". To fix that: {}", advice.text()),
+        None => format!("; fix that, or, only if nobody needs the script, remove it: {delete}"),
+    };
+    AttachDecision::Refuse(format!("Proxmox VE cannot run the guest's own hookscript: {why}{cure}"))
 }
 
 fn left_to_root(facts: &AttachFacts, script: &str) -> AttachDecision {
@@ -302,6 +340,7 @@ mod tests {
         };
         AttachFacts {
             pausing: WerrorSetting::default(),
+            ignored_lines: Vec::new(),
             vmid: 516,
             kind: Kind::Qemu,
             node: "pve1".to_owned(),
@@ -395,7 +434,7 @@ mod tests {
         let unread = AttachFacts { noted: Err("EIO".to_owned()), ..facts(Some(OURS)) };
         let mut broken = facts(Some(OLD));
         broken.hookscript.as_mut().unwrap().trouble =
-            Some(ScriptTrouble::Rejected("it does not exist".to_owned()));
+            Some(ScriptTrouble::Rejected("it does not exist".to_owned(), None));
         for (facts, expected) in [
             (AttachFacts { node: "pve2".to_owned(), ..facts(None) }, "skip skip skip skip"),
             // One named by its number is meant.

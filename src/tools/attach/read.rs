@@ -4,11 +4,14 @@ use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::{Reading, error_text};
 use crate::commands::cli::GuestArguments;
 use crate::commands::guests;
+use crate::diagnose::guests::script_faults;
 use crate::facts::pve::guest::{Guest, RefusalKind};
 use crate::facts::pve::our_snippet::ours;
 use crate::legacy::own_script_files;
 use crate::rbd::identity::Same;
 use crate::read::pve::guest;
+use crate::read::pve::hookscript::{self, Caller};
+use crate::read::pve::ignored_lines::ignored_lines;
 use crate::read::pve::load::load;
 use crate::read::pve::node::{GuestFile, all_guests, find_guest, node_name, quorate};
 use crate::read::pve::our_snippet::is_ours;
@@ -60,8 +63,10 @@ impl<'a> AttachContext<'a> {
         let off = self.settings.for_guest(vmid, &storages).mode == Mode::Off;
         let problems = self.settings.problems_of(vmid, &storages);
         let identity = RecordedGuest::of(&guest);
+        let config = read_config(self.root, vmid)?;
         Ok(AttachFacts {
-            pausing: read_pausing(self.root, &guest)?,
+            pausing: WerrorSetting::read(&guest, &config),
+            ignored_lines: ignored_lines(self.root, guest.kind, &config),
             vmid,
             kind: guest.kind,
             lock: guest.locked().map(str::to_owned),
@@ -103,19 +108,22 @@ impl<'a> AttachContext<'a> {
         let is_ours = self.is_our_snippet(&volid);
         let own_script = ours(&volid).and_then(|ours| ours.own_script);
         let own = if is_ours { own_script.as_ref() } else { Some(&volid) };
-        let trouble = own.and_then(|own| self.trouble_of(own));
+        let caller = if is_ours { Caller::Snippet } else { Caller::ProxmoxVe };
+        let trouble = own.and_then(|own| self.trouble_of(guest, caller, own));
         Some(Hookscript { volid, ours: is_ours, own_script, trouble })
     }
 
-    fn trouble_of(&self, volid: &str) -> Option<ScriptTrouble> {
-        let path = snippet::path(&self.storages, volid);
-        let why = path.and_then(|path| snippet::check(self.root, &path, volid)).err()?;
-        Some(if snippet::is_on_plugin(&self.storages, volid) {
-            ScriptTrouble::NotLocated(why)
-        } else if snippet::unmounted_storage(self.root, &self.storages, volid).is_some() {
-            ScriptTrouble::NotLocated("its storage is not mounted".to_owned())
-        } else {
-            ScriptTrouble::Rejected(why)
+    fn trouble_of(&self, guest: &Guest, caller: Caller, volid: &str) -> Option<ScriptTrouble> {
+        let script = hookscript::trouble(self.root, &self.storages, &guest.node, caller, volid)?;
+        let advice = script_faults::advice(guest.vmid, &script);
+        Some(match script.refused {
+            // Proxmox VE sets such a script, and the guest fails alike with and without our hook.
+            _ if script.missing_interpreter.is_some() => return None,
+            _ if script.unmounted.is_some() && advice.is_none() => {
+                ScriptTrouble::NotLocated("its storage is not mounted".to_owned())
+            }
+            Reading::Unknown(failure) => ScriptTrouble::NotLocated(failure.message),
+            Reading::Known(why) => ScriptTrouble::Rejected(why, advice),
         })
     }
 }
@@ -135,8 +143,7 @@ fn unseen_disks(guest: &Guest) -> Option<String> {
     Some(format!("the storage `{}` of {} is missing in storage.cfg", missing.storage, missing.key))
 }
 
-/// Reads which of a guest's disks pause it at an I/O error.
-pub fn read_pausing(root: &Root, guest: &Guest) -> Result<WerrorSetting> {
-    let config = find_guest(root, guest.vmid)?.map(|file| file.read(root)).transpose()?;
-    Ok(config.map_or_default(|config| WerrorSetting::read(guest, &config)))
+/// Returns the text of a guest's config, which is empty if the guest is gone.
+pub fn read_config(root: &Root, vmid: u32) -> Result<Vec<u8>> {
+    Ok(find_guest(root, vmid)?.map(|file| file.read(root)).transpose()?.unwrap_or_default())
 }

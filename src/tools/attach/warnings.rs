@@ -36,6 +36,22 @@ pub fn template_warning<'a>(guests: impl Iterator<Item = &'a AttachFacts>) -> Op
     })
 }
 
+/// Returns a warning for each line that a planned change deletes from a config, or may delete.
+pub fn lost_line_warnings(planned: &[(AttachFacts, AttachDecision)]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (guest, _) in planned.iter().filter(|(_, decision)| decision.writes_config()) {
+        for line in &guest.ignored_lines {
+            let unless =
+                if line.is_certain { "" } else { ", unless this version of it knows that" };
+            warnings.push(format!(
+                "Warning: guest {}: Proxmox VE deletes a line that it ignores{unless}: {line}",
+                guest.vmid
+            ));
+        }
+    }
+    warnings
+}
+
 /// Returns a warning if write caches would keep `rescue` from saving guests that pause on errors.
 pub fn cache_warning(
     here: &AttachContext<'_>,

@@ -12,6 +12,7 @@ use crate::facts::pve::config_types::Note;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::keyring::KeyringFacts;
+use crate::facts::pve::snippet::SnippetFacts;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::Survey;
 use crate::legacy::own_script_files::LegacyOwnScript;
@@ -75,8 +76,8 @@ pub struct DoctorFacts {
     pub unrecorded: Reading<Vec<u32>>,
     /// The state of our snippet under each name that this node's guests reference. Never empty.
     pub snippets: Vec<SnippetState>,
-    /// Each attached guest with its own script, that script, and whether it can be run.
-    pub own_scripts: Vec<(u32, String, CheckResult)>,
+    /// The attached guests' own scripts that cannot be run, each with its guest's VMID.
+    pub own_scripts: Vec<(u32, SnippetFacts)>,
     /// The guests' own scripts in the first release's legacy records, by VMID.
     pub noted: Result<Vec<NotedFacts>, String>,
     /// Why the snippet does not find the program on this node, and what helps.
@@ -129,6 +130,8 @@ pub struct SnippetState {
     pub volid: String,
     pub path: String,
     pub there: Snippet,
+    /// What Proxmox VE says if it refuses the snippet because its storage is off.
+    pub storage_off: Option<SnippetFacts>,
 }
 
 /// A guest's own script in a legacy record of the first release.

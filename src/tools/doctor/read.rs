@@ -12,6 +12,7 @@ use crate::facts::ceph::qemu_keyring::SecondKey;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest};
 use crate::facts::pve::our_snippet::{innermost, ours};
+use crate::facts::pve::snippet::{ScriptFault, SnippetFacts};
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::Survey;
 use crate::journal::{Journal, deferred_starts};
@@ -30,10 +31,12 @@ use crate::read::guest_caches::cached_disks;
 use crate::read::keyring::keyring_facts;
 use crate::read::krbd::{self, kmsg, module};
 use crate::read::pve::connection::connection;
+use crate::read::pve::hookscript::{self, Caller};
 use crate::read::pve::keyring;
 use crate::read::pve::load::Index;
 use crate::read::pve::node::{find_guest, guests_of_node, node_name, qemu_command, running};
 use crate::read::pve::our_snippet::{ON_LOCAL, OtherNode, is_released};
+use crate::read::pve::snippet_storage::packaged_snippet;
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::{WerrorSetting, started_drives};
 use crate::read::pve::{guest, ha_rules, qemu, snippet};
@@ -84,7 +87,7 @@ pub fn gather(
     let config = storage::load(root);
     let kernel = krbd::gather(root);
     let guests = guests(root, &node, &config);
-    let snippets = snippets(root, &config, &guests);
+    let snippets = snippets(root, &node, &config, &guests);
     let names: Vec<String> = asked(&guests).into_iter().collect();
     let elsewhere = || config.as_ref().map_or_default(|config| elsewhere(config, &names));
     let ask = || match &config {
@@ -144,7 +147,7 @@ pub fn gather(
             .chain(ha_rules::unseen(root))
             .collect(),
         storages,
-        own_scripts: own_scripts(root, &config, &guests),
+        own_scripts: own_scripts(root, &node, &config, &guests),
         noted: all_noted(root).map_err(|error| error_text(&error)),
         not_found,
         in_snapshots: in_snapshots(root, &node, &guests),
@@ -441,17 +444,23 @@ fn asked(guests: &LoadedGuests) -> BTreeSet<String> {
 /// Checks the snippet under each name that guests reference, or under its plain name if none does.
 fn snippets(
     root: &Root,
+    node: &str,
     config: &Result<StorageConfig, Failure>,
     guests: &LoadedGuests,
 ) -> Vec<SnippetState> {
     let mut names = asked(guests);
     if names.is_empty() {
-        names.insert(ON_LOCAL.to_owned());
+        names.insert(config.as_ref().map_or(ON_LOCAL.to_owned(), |it| packaged_snippet(root, it)));
     }
-    names.into_iter().map(|volid| snippet(root, config, volid)).collect()
+    names.into_iter().map(|volid| snippet(root, node, config, volid)).collect()
 }
 
-fn snippet(root: &Root, config: &Result<StorageConfig, Failure>, volid: String) -> SnippetState {
+fn snippet(
+    root: &Root,
+    node: &str,
+    config: &Result<StorageConfig, Failure>,
+    volid: String,
+) -> SnippetState {
     let usual = || {
         format!("/var/lib/vz/{}", volid.split_once(':').map_or(volid.as_str(), |(_, name)| name))
     };
@@ -464,25 +473,25 @@ fn snippet(root: &Root, config: &Result<StorageConfig, Failure>, volid: String) 
         (Err(_), true) => Snippet::NotExecutable,
         (Err(_), false) => Snippet::Missing,
     };
-    SnippetState { volid, path, there }
+    let trouble = |config| hookscript::trouble(root, config, node, Caller::ProxmoxVe, &volid);
+    let trouble = config.as_ref().ok().and_then(trouble);
+    let storage_off = trouble.filter(|it| matches!(it.fault, Some(ScriptFault::StorageOff { .. })));
+    SnippetState { volid, path, there, storage_off }
 }
 
-/// Returns the guests' own scripts and whether each can be run.
+/// Returns the guests' own scripts that are known not to run.
 fn own_scripts(
     root: &Root,
+    node: &str,
     config: &Result<StorageConfig, Failure>,
     guests: &LoadedGuests,
-) -> Vec<(u32, String, CheckResult)> {
-    let runs = |volid: &str| -> CheckResult {
-        let config = config.as_ref().map_err(Failure::to_string)?;
-        snippet::path(config, volid).and_then(|path| snippet::check(root, &path, volid))
+) -> Vec<(u32, SnippetFacts)> {
+    let broken = |(vmid, volid): (u32, &String)| {
+        let (config, script) = (config.as_ref().ok()?, ours(volid)?.own_script?);
+        let trouble = hookscript::trouble(root, config, node, Caller::Snippet, &script)?;
+        trouble.refused.known().is_some().then_some((vmid, trouble))
     };
-    let named =
-        hookscripts(guests).filter_map(|(vmid, volid)| Some((vmid, ours(volid)?.own_script?)));
-    let is_on_plugin =
-        |volid: &str| config.as_ref().is_ok_and(|it| snippet::is_on_plugin(it, volid));
-    let named = named.filter(|(_, own_script)| !is_on_plugin(own_script));
-    named.map(|(vmid, own_script)| (vmid, own_script.clone(), runs(&own_script))).collect()
+    hookscripts(guests).filter_map(broken).collect()
 }
 
 fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {

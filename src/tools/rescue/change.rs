@@ -540,9 +540,8 @@ impl RescueRun<'_> {
     fn image(&self, reopen: &Reopen, connection: &Connection) -> Result<Value, Failure> {
         let Reopen { key, target, drive, size, .. } = reopen;
         let Connection { conf, mon_host, user, keyring, .. } = connection;
-        let authentication = if keyring.is_some() { "cephx" } else { "none" };
         let settings = [
-            ("auth_client_required", Some(authentication)),
+            ("auth_client_required", connection.authentication()),
             ("mon_host", mon_host.as_deref()),
             ("keyring", keyring.as_deref()),
         ];

@@ -185,7 +185,7 @@ fn the_advice_at_the_removal_of_the_package_keeps_a_guests_own_script() {
 }
 
 #[test]
-fn a_later_releases_snippet_starts_guests_but_stops_attach() {
+fn the_manuals_step_after_a_downgrade_lets_attach_work_again() {
     let tree = Tree::new();
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     for name in ["rbd-preflight", "rbd-preflight+local+old.sh"] {
@@ -194,6 +194,12 @@ fn a_later_releases_snippet_starts_guests_but_stops_attach() {
     }
     assert_eq!(life(&tree, "qm", 517).0.len(), 4, "guests still start");
     assert_eq!(tree.run("rbd-preflight", &["attach", "516", "--yes"]).code, 1);
+    let page = include_str!("../../../docs/upgrade.md");
+    let step = page.lines().find(|line| line.starts_with("find /var/lib/vz/snippets")).unwrap();
+    let step = step.replace("/var/lib/vz", &tree.path("/var/lib/vz").to_string_lossy());
+    tree.paste(&step.replace("/usr/share/rbd-preflight", env!("CARGO_MANIFEST_DIR")));
+    tree.good("rbd-preflight", &["attach", "516", "517", "520", "--yes"]);
+    assert_eq!(life(&tree, "qm", 517).0.len(), 4);
 }
 
 #[test]

@@ -15,7 +15,9 @@ use crate::facts::ceph::mon_reachability::{
     Host, MonReachability, MonitorNames, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
 };
 use crate::facts::pve::connection::Connection;
-use crate::facts::pve::keyring::{KeyringFacts, move_away, repair_command, rewrite_command};
+use crate::facts::pve::keyring::{
+    KeyringFacts, keyring_file, move_away, repair_command, rewrite_command,
+};
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::StorageFacts;
 use crate::rbd::findings::guard::rechecked;
@@ -62,6 +64,7 @@ impl Attempt<'_> {
             Self::conf,
             Self::monitors,
             Self::names,
+            Self::authentication,
             Self::keyring,
             Self::network,
             Self::user,
@@ -98,7 +101,7 @@ impl Attempt<'_> {
         }
         let probes = self.probes();
         // A monitor that cannot parse a user's caps accepts its key, and then drops its requests.
-        if probes.iter().any(MonProbe::is_right) && self.connection.keyring.is_some() {
+        if probes.iter().any(MonProbe::is_right) && self.connection.offers_key() {
             let user = format!("client.{}", self.connection.user);
             return finding.told_as(Variant::LoginNotFinishedInTime { user });
         }
@@ -211,17 +214,30 @@ impl Attempt<'_> {
         Some(if for_good { finding } else { finding.severity(Severity::Unknown) })
     }
 
+    /// ceph.conf and the monitors disagree on cephx, and Proxmox VE goes by ceph.conf.
+    fn authentication(&self) -> Option<Finding> {
+        let required = self.connection.conf_authentication.as_ref()?;
+        let is_cephx_off = self.reachability.is_some_and(|it| it.without_key == Some(true));
+        let (state, needed) = match self.connection.offers_key() {
+            true if is_cephx_off => ("has authentication (cephx) turned off", "none"),
+            false => ("requires authentication (cephx)", "cephx"),
+            true => return None,
+        };
+        let detail = format!(
+            "the cluster {state}, but /etc/pve/ceph.conf has `auth_client_required = \
+                {required}`: {}",
+            self.failure
+        );
+        let variant = Variant::ConfDisagreesOnCephx { needed: needed.to_owned() };
+        let finding = self.found(Code::ClusterAuthFailed, detail).told_as(variant);
+        self.failure.is_one_of(&REFUSED).then_some(finding)
+    }
+
     fn keyring(&self) -> Option<Finding> {
         let Self { section, connection, failure, .. } = self;
         let user = &connection.user;
         let Some(path) = &connection.keyring else {
-            let detail = format!(
-                "there is no /etc/pve/priv/ceph/{}.keyring, so Proxmox VE connects without \
-                    authentication, and the monitors refuse that: {failure}",
-                section.id
-            );
-            let finding = self.found(Code::KeyringMissing, detail).commands(self.key_commands());
-            return failure.is_one_of(&REFUSED).then_some(finding);
+            return self.without_keyring();
         };
         if failure.origin == Origin::Keyring {
             let finding = self.found(Code::KeyringUnreadable, failure);
@@ -257,6 +273,23 @@ impl Attempt<'_> {
             }
             None => finding.commands(self.key_commands()),
         })
+    }
+
+    fn without_keyring(&self) -> Option<Finding> {
+        let Self { section, connection, failure, .. } = self;
+        let is_refused = failure.is_one_of(&REFUSED);
+        let (is_cause, consequence) = if connection.conf_authentication.is_some() {
+            let finds_no_key =
+                failure.is_one_of(&[libc::ENOENT]) || failure.origin == Origin::Keyring;
+            (is_refused || finds_no_key, "and ceph.conf leads to no key that the monitors accept")
+        } else {
+            (
+                is_refused,
+                "so Proxmox VE connects without authentication, and the monitors refuse that",
+            )
+        };
+        let detail = format!("there is no {}, {consequence}: {failure}", keyring_file(section));
+        is_cause.then(|| self.found(Code::KeyringMissing, detail).commands(self.key_commands()))
     }
 
     /// Returns the commands that install the user's key for the storage, preserving any existing
@@ -317,6 +350,9 @@ impl Attempt<'_> {
     fn seen_at_monitors(&self) -> Option<Finding> {
         let probes = self.probes();
         let finding = self.unreachable();
+        if let Some(variant) = self.moved_monitors() {
+            return Some(finding.told_as(variant));
+        }
         if all_wrong(probes) {
             let forwarded = probes.iter().any(|probe| probe.goes_by.is_some());
             let code = if forwarded { Code::MonitorForwarded } else { Code::MonitorPortWrong };
@@ -340,6 +376,16 @@ impl Attempt<'_> {
         }
         // NAT of this node alone does no harm, and then the monitors are silent for another reason.
         Some(finding.told_as(Variant::MonitorsBehindRelay))
+    }
+
+    /// Describes monitors that answer only at addresses which the list of monitors lacks.
+    fn moved_monitors(&self) -> Option<Variant> {
+        let MonReachability { named, moved_to, probes, .. } = self.reachability?;
+        if moved_to.is_empty() || probes.iter().any(MonProbe::is_right) {
+            return None;
+        }
+        let addresses = Vec::from_iter(moved_to.iter().map(ToString::to_string)).join(", ");
+        Some(Variant::MonitorsMoved { by: named.as_ref()?.by.clone(), addresses })
     }
 
     /// The monitors answered and refused.

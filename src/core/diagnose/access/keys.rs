@@ -68,7 +68,8 @@ fn refused(survey: &Survey, storage: &StorageFacts) -> Option<Finding> {
 fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) -> Option<Finding> {
     let by_kernel = disks.iter().copied().filter(|disk| disk.disk.access == RbdDriver::Krbd);
     let disks: Vec<&DiskFacts> = by_kernel.collect();
-    if disks.is_empty() || storage.keyring.as_ref()?.content.known()?.key != KeyType::Aes256k {
+    let key = &storage.keyring.as_ref()?.content.known()?.key;
+    if disks.is_empty() || *key != KeyType::Aes256k || !storage.connection.offers_key() {
         return None;
     }
     let kernel = &survey.node.kernel;

@@ -10,6 +10,7 @@ use crate::diagnose::finding::Finding;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest, RbdDriver, Role};
 use crate::facts::pve::keyring::UnusableKey;
+use crate::facts::pve::version::{self, Version};
 use crate::facts::survey::{StorageFacts, Survey};
 use crate::rbd::findings::{Advice, Code, Severity};
 
@@ -23,7 +24,7 @@ const OF_KEYRING: [Code; 4] = [
 
 /// By its changelog, this version of libpve-storage-perl and later ones only warn if they cannot
 /// set an EFI disk's cache policy.
-const CACHE_POLICY_OPTIONAL: [u32; 3] = [9, 1, 24];
+const CACHE_POLICY_OPTIONAL: Version = [9, 1, 24];
 
 /// Returns the failure of a storage's connection, if its keyring is the cause. A keyring that
 /// Proxmox VE's own check rejects does not count, because that check ends every start.
@@ -79,10 +80,8 @@ pub(crate) fn needs_rbd_for_role(role: Role) -> bool {
 
 /// Whether libpve-storage-perl is known to be older than [`CACHE_POLICY_OPTIONAL`].
 fn requires_cache_policy(pve_storage: &Reading<String>) -> bool {
-    let Some(version) = pve_storage.known() else { return false };
-    let numbers: Result<Vec<u32>, _> =
-        version.split(['.', '-', '+', '~']).take(3).map(str::parse).collect();
-    numbers.is_ok_and(|numbers| numbers[..] < CACHE_POLICY_OPTIONAL[..])
+    let version = pve_storage.known().and_then(|text| version::parse(text));
+    version.is_some_and(|version| version < CACHE_POLICY_OPTIONAL)
 }
 
 /// Whether a failure of QEMU's connection leaves it open if QEMU's key works.

@@ -5,7 +5,7 @@ use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::clients::second_writer::is_shared_on_purpose;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::guests::unmounted;
+use crate::diagnose::guests::{script_faults, unmounted};
 use crate::diagnose::live::paused;
 use crate::diagnose::modes;
 use crate::diagnose::remedies::disk_role;
@@ -363,6 +363,9 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
     }
     if let Some(interpreter) = facts.missing_interpreter.clone() {
         return finding.told_as(Variant::InterpreterMissing { interpreter });
+    }
+    if let Some(variant) = script_faults::variant(guest.vmid, facts) {
+        return finding.told_as(variant);
     }
     let tool = guest.tool().to_owned();
     let vmid = guest.vmid.to_string();

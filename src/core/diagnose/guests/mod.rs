@@ -4,5 +4,6 @@ pub mod after_attach;
 pub(super) mod guest;
 pub(super) mod guest_settings;
 pub mod own_hookscript;
+pub mod script_faults;
 pub(super) mod start_requirements;
 pub(super) mod unmounted;

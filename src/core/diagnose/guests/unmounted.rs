@@ -11,7 +11,7 @@ const NO_METADATA_SERVER: &str = "MDS_ALL_DOWN";
 /// Replaces the finding about a file whose storage is not mounted. The file is probably still
 /// there, so nobody is told to copy it back or to do without it.
 pub(crate) fn explain(finding: Finding, survey: &Survey, file: &SnippetFacts) -> Finding {
-    let Some(kind) = file.unmounted else { return finding };
+    let Some(kind) = file.unmounted.filter(|_| file.fault.is_none()) else { return finding };
     let storage = file.volid.split(':').next().unwrap_or_default().to_owned();
     let health = no_metadata_server(survey).filter(|_| kind == UnmountedStorage::OwnCephfs);
     let detail = match health {
@@ -23,8 +23,8 @@ pub(crate) fn explain(finding: Finding, survey: &Survey, file: &SnippetFacts) ->
         None => Advice::BringStorageBack.text(),
     };
     match finding.code {
-        // Proxmox VE does not mount a storage for a hookscript.
-        Code::HookscriptMissing => {
+        // Before 9.3, Proxmox VE does not mount a storage for a hookscript.
+        Code::HookscriptMissing if file.refused.known().is_some() => {
             Finding::of(Variant::HookscriptUnmounted { storage, advice }, detail)
         }
         _ if health.is_some() && !finding.stops() => {

@@ -1,5 +1,5 @@
 //! `ImageCase`, the per-image input of the rules, and general findings about an image: missing,
-//! unreadable, in the trash, mirrored or being migrated.
+//! unreadable, in the trash or mirrored.
 
 use crate::base::bytes::shown_size;
 use crate::base::command::Command;
@@ -32,7 +32,7 @@ use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, Target};
 use crate::rbd::features::Features;
 use crate::rbd::findings::guard::while_closed;
-use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Variant};
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
 use crate::settings::policy::Policy;
@@ -609,7 +609,7 @@ fn in_trash(survey: &Survey, disk: &DiskFacts, spec: &str, trashed: &[Trashed]) 
 }
 
 pub fn findings(image: &ImageCase) -> impl Iterator<Item = Finding> {
-    let rules = [unread, snapshots, data_pool_missing, unwritten, mirroring, manager, migration];
+    let rules = [unread, snapshots, data_pool_missing, unwritten, mirroring, manager];
     rules.into_iter().filter_map(|rule| rule(image))
 }
 
@@ -622,7 +622,7 @@ fn unread(image: &ImageCase) -> Option<Finding> {
         facts.lock.failure(),
         facts.parents.failure(),
         facts.mirroring.failure(),
-        facts.migration.failure(),
+        facts.migration.failure().filter(|_| image.disk.migration.is_none()),
     ];
     let unknown: Vec<&Failure> = unknown.into_iter().flatten().collect();
     let only_timeouts = unknown.iter().all(|failure| failure.is_timeout());
@@ -733,21 +733,4 @@ fn manager(image: &ImageCase) -> Option<Finding> {
         .unwrap_or("none of its tasks names the image, so it is most likely a scheduled snapshot");
     let detail = format!("client.{} at {}: {task}", watcher.client, watcher.address);
     Some(Finding::new(Code::ManagerTask, detail))
-}
-
-/// krbd cannot map an image during live migration. librbd can open it once the migration is
-/// prepared.
-fn migration(image: &ImageCase) -> Option<Finding> {
-    let state = image.facts.migration.known().and_then(Option::as_ref);
-    if state.is_none() && !image.facts.features.contains(Features::MIGRATING) {
-        return None;
-    }
-    let detail = format!("state: {}", state.map_or("migrating", String::as_str));
-    // A second `execute` would fail.
-    let is_executed = state.is_some_and(|state| state == "executed");
-    let steps = ["execute", "commit"].into_iter().skip(usize::from(is_executed));
-    let commands = steps.map(|step| image.rbd(&format!("migration {step}"), &[&image.spec.image]));
-    let finding =
-        Finding::new(Code::ImageMigrating, detail).steps(image.survey.guest.vmid, commands);
-    Some(if image.by_kernel() { finding } else { finding.severity(Severity::Warning) })
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod features;
 pub mod image;
+pub(super) mod migration;
 pub mod object_map;
 pub(super) mod object_map_advice;
 pub mod orphans;

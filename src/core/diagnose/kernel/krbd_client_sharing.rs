@@ -146,7 +146,7 @@ fn requested(
     let map = PlainMap {
         fsid: &cluster.fsid,
         user: &storage.connection.user,
-        keyring: storage.connection.keyring.is_some(),
+        keyring: storage.connection.offers_key(),
         rxbounce,
         defaults: defaults.unwrap_or(&unread),
         release: survey.node.rbd_release.as_ref().unwrap_or(&unread),

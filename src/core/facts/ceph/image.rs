@@ -223,6 +223,8 @@ impl ImageFacts {
 
 /// The trash source of an image whose removal has begun.
 pub const REMOVING: &str = "removing";
+/// The trash source of the old image of an `rbd migration`.
+pub const MIGRATION: &str = "migration";
 
 /// An image that was moved to its pool's trash, and can be restored from there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -242,7 +244,7 @@ pub struct Trashed {
 impl Trashed {
     /// Whether `rbd trash restore` brings it back.
     pub fn can_be_restored(&self) -> bool {
-        ![REMOVING, "migration"].contains(&self.source.as_str())
+        ![REMOVING, MIGRATION].contains(&self.source.as_str())
     }
 }
 

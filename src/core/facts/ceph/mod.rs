@@ -10,6 +10,7 @@ pub mod keyring_paths;
 pub mod manager;
 pub mod map_invalidation;
 pub mod map_options;
+pub mod migration;
 pub mod mon_probe;
 pub mod mon_reachability;
 pub mod object_maps;

@@ -20,6 +20,10 @@ pub struct MonReachability {
     /// The probe results for their addresses. Only probed if a connection got no answer.
     #[serde(rename = "knocks", default, skip_serializing_if = "Vec::is_empty")]
     pub probes: Vec<MonProbe>,
+    /// The addresses from the monitors' own sections of ceph.conf that `mon_host` lacks, and at
+    /// which a monitor answers. Only probed if a connection got no answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub moved_to: Vec<IpAddr>,
     /// This node's MTU, if packets of that size do not reach the first monitor but small ones do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<u32>,

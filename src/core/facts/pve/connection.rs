@@ -18,6 +18,10 @@ pub struct Connection {
     /// The keyring's path, including the root prefix, if the file exists. Its content is never
     /// stored here.
     pub keyring: Option<String>,
+    /// The value of `auth_client_required` in ceph.conf, if Proxmox VE goes by that and not by
+    /// whether there is a keyring. Since 9.3 it does so for the node's own cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conf_authentication: Option<String>,
     /// It is the connection that a VM's QEMU makes, and not that of Proxmox VE's `rbd`. Without a
     /// `keyring`, ceph.conf then says where the key is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -53,16 +57,21 @@ impl Connection {
         })
     }
 
-    /// Returns the value of `auth_client_required`, or `None` if that is left to ceph.conf. For
-    /// Proxmox VE, a storage without a keyring is on a cluster without cephx.
+    /// Returns the value of `auth_client_required`, or `None` if that is left to ceph.conf.
+    /// Otherwise Proxmox VE takes a storage without a keyring to be on a cluster without cephx.
     pub fn authentication(&self) -> Option<&'static str> {
-        if self.is_of_qemu && self.mon_host.is_none() {
+        if self.conf_authentication.is_some() || self.is_of_qemu && self.mon_host.is_none() {
             None
         } else if self.is_of_qemu || self.keyring.is_some() {
             Some("cephx")
         } else {
             Some("none")
         }
+    }
+
+    /// Whether the client offers a key: that of the `keyring`, or else one that ceph.conf leads to.
+    pub fn offers_key(&self) -> bool {
+        self.conf_authentication.as_deref().or(self.authentication()) != Some("none")
     }
 
     /// Returns the options with which `ceph`, `rbd` and `rados` make this connection.

@@ -15,4 +15,5 @@ pub mod snippet;
 pub mod start_requirements;
 pub mod storage;
 pub mod task;
+pub mod version;
 pub mod volume;

@@ -30,6 +30,30 @@ pub struct SnippetFacts {
     /// The interpreter in a script's first line, if this node does not have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_interpreter: Option<String>,
+    /// Why a hookscript cannot be run, unless it is simply missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<ScriptFault>,
+}
+
+/// Why a hookscript that may well exist cannot be run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum ScriptFault {
+    /// Its storage is disabled or not on this node, which Proxmox VE refuses since 9.3.
+    StorageOff {
+        /// Whether it is disabled, rather than restricted to other nodes.
+        is_disabled: bool,
+        /// The storage on which `attach` would put rbd-preflight's snippet, if there is one.
+        instead: Option<String>,
+    },
+    /// The config does not name a file in the snippets directory of a storage.
+    Misplaced,
+    /// The file lacks the permission to be executed.
+    NotExecutable {
+        /// Its path.
+        path: String,
+    },
 }
 
 /// A storage for files that is not mounted.

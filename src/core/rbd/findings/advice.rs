@@ -318,6 +318,10 @@ advice! {
     StartMetadataServer Anytime
         "Start a metadata server of the CephFS (`ceph fs status` in its cluster shows them). \
             Proxmox VE then mounts the storage by itself";
+    RestoreAfterLostMigration MadeSure
+        "Restore the disk from a backup. Ceph can neither open the new image nor go back to the \
+            old one, and the new one has only the parts that were copied or written since the \
+            migration began";
     BringStorageBack Anytime
         "Bring the storage back (`pvesm status` shows its state). The file is probably still on it";
     StartGuestsThatAreDown Anytime
@@ -354,7 +358,7 @@ advice! {
             `{command}` runs the script, and the hook checks again after it. If the client is \
             still there, HA tries other nodes, and leaves the guest in the state `error`";
     StartWithoutScript { command } MadeSure
-        "Put the script back, and make it executable. Only if nobody needs it, this starts the \
+        "Put the script back. Only if nobody needs it, this starts the \
             guest without it, and keeps rbd-preflight's hook: `{command}`";
     AskRescue Anytime
         "`rbd-preflight rescue VMID --dry-run` says whether a guest can go on";
@@ -465,6 +469,16 @@ advice! {
         "rbd-preflight attach --update";
     MakeExecutable { path } Anytime
         "chmod 755 {path}";
+    MoveHookscript Anytime
+        "Put the script directly into a storage's snippets directory, such as \
+            /var/lib/vz/snippets. Then set the guest's `hookscript` to STORAGE:snippets/NAME";
+    AttachOnOtherStorage { vmid, storage } Anytime
+        "On the guest's node, move rbd-preflight's snippet to a storage that all nodes have: \
+            `rbd-preflight attach {vmid} --storage {storage} --yes`";
+    EnableStorage { storage } MadeSure
+        "Unless the storage has to stay disabled, enable it: `pvesm set {storage} --disable 0`";
+    AddNodeToStorage { storage } Anytime
+        "add this node to the `nodes` of the storage {storage}";
     RestoreOwnHookscript { vmid, ours } MadeSure
         "put it back; or, if nobody needs it, use rbd-preflight's own snippet alone: qm set {vmid} \
             --hookscript {ours} (pct for a container)";

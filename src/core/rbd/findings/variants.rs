@@ -140,7 +140,30 @@ variants! {
                 in the pool"
             remedy "{advice}";
     }
+    ImageMigrating {
+        MigrationCannotEnd { place } GuestStopped
+            summary "the image's `rbd migration` to {place} has copied all data, but cannot be \
+                committed, because the old pool has been deleted; the kernel cannot map such an \
+                image"
+            remedy "While the guest is stopped, copy the image with `rbd cp`, which leaves its \
+                snapshots behind. Then rename the old image, and give the copy its name (`rbd mv`)";
+    }
+    ParentMissing {
+        MigrationWithoutSource { place, advice } MadeSure
+            summary "the old pool of the image's `rbd migration` to {place} was deleted before the \
+                data had been copied"
+            remedy "{advice}";
+    }
     PoolMissing {
+        OldPoolGoneAfterCopy { place } MadeSure
+            summary "an `rbd migration` has moved the image to {place}, and the storage's pool \
+                has been deleted since"
+            remedy "All data is in the new place. Name a storage of that pool in the disk's line \
+                of the guest's config, or set `pool` in storage.cfg if all disks have moved there";
+        OldPoolGoneBeforeCopy { place, advice } MadeSure
+            summary "the storage's pool was deleted before the image's `rbd migration` to {place} \
+                had copied the data"
+            remedy "{advice}";
         ClusterWithoutOsds { advice } Anytime
             summary "the cluster has neither the storage's pool nor any OSD: its monitors may be \
                 new, and all data may still be on the old OSDs"
@@ -176,6 +199,11 @@ variants! {
                 being unmounted. If this lasts for minutes, find out what keeps the device open";
     }
     ImageInTrash {
+        MigratedAway { place } MadeSure
+            summary "an `rbd migration` is moving the image to {place}, but the guest's config \
+                names the old place"
+            remedy "Finish the migration, and keep the old pool until then. Then make the disk's \
+                line in the guest's config name the new place, by a storage of its pool";
         SeveralInTrash MadeSure
             remedy "find out which of these images is the guest's disk (`seen` says when each \
                 was moved to the trash), and restore only that one";
@@ -623,6 +651,17 @@ variants! {
         HookscriptFileMissing { remove } MadeSure
             remedy "Copy the file back to this node; another node may have it. Only if nobody \
                 needs the hookscript, remove it from the guest's config: `{remove}`";
+        HookscriptNotExecutable { advice } Anytime
+            summary "the guest's hookscript is not executable, so the start fails"
+            remedy "{advice}";
+        HookscriptMisplaced { advice } Anytime
+            summary "the guest's hookscript is not in the snippets directory of a storage; \
+                Proxmox VE refuses to start the guest"
+            remedy "{advice}";
+        HookscriptStorageOff { storage, state, advice } MadeSure
+            summary "the guest's hookscript is on the storage {storage}, which is {state}; \
+                Proxmox VE refuses to start the guest"
+            remedy "{advice}";
         InterpreterMissing { interpreter } Anytime
             summary "the guest's hookscript needs {interpreter}, which this node does not have, so \
                 the start fails"
@@ -686,6 +725,11 @@ variants! {
                 the cluster"
             remedy "{advice}. Compare `ip -br a` with /etc/network/interfaces: an upgrade may have \
                 renamed the network card. Correct the name there, then run `ifreload -a`";
+        MonitorsMoved { by, addresses } Anytime by Wait
+            summary "no monitor answers at the addresses in `mon_host`, but one does at \
+                {addresses}, which only the monitors' own sections of ceph.conf name"
+            remedy "If the monitors have moved, put their new addresses into `mon_host` ({by}): \
+                clients read only that";
         MonitorsSilent { advice } Anytime by Wait
             remedy "{advice}";
         OnlyMonitorSilent { advice } Anytime by Wait
@@ -729,6 +773,11 @@ variants! {
     }
     // An hour later cephx may be on again, and then every start needs the keyring.
     ClusterAuthFailed {
+        ConfDisagreesOnCephx { needed } JustChecked
+            summary "ceph.conf and the cluster's monitors disagree on authentication (cephx)"
+            remedy "Set `auth_client_required = {needed}` in /etc/pve/ceph.conf. Do not turn \
+                cephx on or off in the cluster while guests are running: they would lose their \
+                disks";
         CephxSwitchedOff JustChecked
             remedy "Move the storage's keyring away: Proxmox VE then connects without a key. Do \
                 not turn cephx on in the cluster while guests are running: they would lose their \

@@ -3,24 +3,29 @@
 
 use crate::base::quote::quoted;
 use crate::base::reading::Reading;
+use crate::diagnose::guests::script_faults;
 use crate::diagnose::live::write_caches;
 use crate::facts::pve::guest::{Guest, Role};
 use crate::facts::pve::our_snippet::ours;
+use crate::facts::pve::snippet::{ScriptFault, SnippetFacts};
 use crate::legacy::own_script_files::{self, ScriptOwner};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
-use crate::read::pve::our_snippet::{NOT_RELEASED, ON_LOCAL, OtherNode, Presence};
+use crate::read::pve::our_snippet::{NOT_RELEASED, ON_LOCAL, OtherNode, Presence, snippet_for};
 use crate::read::pve::qemu::{FIRST_FIXED_QEMU, may_crash};
+use crate::read::pve::snippet_storage::LOCAL;
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if};
 use crate::tools::doctor::facts::{
-    CheckResult, DoctorFacts, NotedFacts, PausingFacts, QemuState, Snippet, SnippetState,
+    DoctorFacts, NotedFacts, PausingFacts, QemuState, Snippet, SnippetState,
 };
 
 pub(super) fn checks(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     let mut checks: Vec<DoctorCheck> = not_found(facts).into_iter().collect();
     checks.extend(facts.snippets.iter().map(|there| snippet(facts, there)));
     checks.extend(facts.elsewhere.iter().map(elsewhere));
-    checks.extend(facts.own_scripts.iter().filter_map(own_script));
+    checks.extend(
+        facts.own_scripts.iter().filter_map(|(vmid, script)| own_script(facts, *vmid, script)),
+    );
     checks.extend(noted(facts));
     checks.extend(facts.in_snapshots.iter().map(in_snapshots));
     match &facts.guests {
@@ -99,6 +104,17 @@ fn snippet(facts: &DoctorFacts, snippet: &SnippetState) -> DoctorCheck {
         _ => format!("Proxmox VE will not start guest {}", users.join(", ")),
     };
     let first = users.first().map_or("VMID", String::as_str);
+    if let Some(off) = &snippet.storage_off {
+        let why = off.refused.known().map_or_default(String::as_str);
+        let check = DoctorCheck::new(name, state, format!("{why}: {meaning}"));
+        return match &off.fault {
+            Some(ScriptFault::StorageOff { instead: Some(storage), .. }) => {
+                let storage = quoted(storage);
+                check.remedy(&Advice::AttachOnOtherStorage { vmid: users.join(" "), storage })
+            }
+            _ => check.remedy(&Advice::EnableStorage { storage: LOCAL.to_owned() }),
+        };
+    }
     match snippet.there {
         Snippet::Runs => DoctorCheck::ok(name, path),
         Snippet::Other => {
@@ -120,13 +136,19 @@ fn snippet(facts: &DoctorFacts, snippet: &SnippetState) -> DoctorCheck {
 }
 
 /// A guest's own script that cannot run blocks the start, as it would without the snippet.
-fn own_script((vmid, volid, runs): &(u32, String, CheckResult)) -> Option<DoctorCheck> {
-    let why = runs.as_ref().err()?;
+fn own_script(facts: &DoctorFacts, vmid: u32, script: &SnippetFacts) -> Option<DoctorCheck> {
+    let guest = facts.guests().find(|guest| guest.vmid == vmid)?;
     let detail = format!(
-        "guest {vmid} does not start: its snippet also calls {volid}, and Proxmox VE says: \
-            {why}"
+        "guest {vmid} does not start: its snippet also calls {}, and Proxmox VE says: {}",
+        script.volid,
+        script.refused.known()?
     );
-    let remedy = Advice::RestoreOwnHookscript { vmid: vmid.to_string(), ours: ON_LOCAL.to_owned() };
+    let alone = snippet_for(&ours(guest.hookscript.as_deref()?)?.storage, None).ok()?;
+    let remedy = match script_faults::advice(vmid, script) {
+        Some(advice) => advice,
+        None if script.unmounted.is_some() => Advice::BringStorageBack,
+        None => Advice::RestoreOwnHookscript { vmid: vmid.to_string(), ours: alone },
+    };
     Some(DoctorCheck::fail(format!("earlier-hookscript:{vmid}"), detail).remedy(&remedy))
 }
 

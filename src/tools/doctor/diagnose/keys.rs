@@ -16,11 +16,15 @@ type KeyUse = (Option<Severity>, String, Option<Code>);
 /// Checks a storage's key against Ceph's libraries, the kernel and Proxmox VE's own validation, in
 /// one line. Returns `None` if the storage's connection settings are unknown.
 pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<DoctorCheck> {
-    storage.connection.as_ref()?;
+    let connection = storage.connection.as_ref()?;
     let name = format!("key:{}", storage.section.id);
     let Some(keyring) = &storage.keyring else {
-        let detail = "there is no keyring: Proxmox VE connects to this cluster without \
-            authentication";
+        let detail = match connection.offers_key() {
+            true => "there is no keyring: Proxmox VE connects with the key that ceph.conf leads to",
+            false => {
+                "there is no keyring: Proxmox VE connects to this cluster without authentication"
+            }
+        };
         return Some(DoctorCheck::ok(name, detail));
     };
     let content = match &keyring.content {
@@ -32,7 +36,8 @@ pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<Docto
         (None, format!("client.{user} has {}", content.key), None),
         libraries(facts, storage, content),
     ];
-    parts.extend((content.key == KeyType::Aes256k).then(|| kernel(facts, storage)));
+    let offers_new_type = content.key == KeyType::Aes256k && connection.offers_key();
+    parts.extend(offers_new_type.then(|| kernel(facts, storage)));
     parts.push(proxmox(&keyring.accepted));
     let worst = parts.iter().map(|(gravity, ..)| *gravity).max_by_key(|gravity| rank(*gravity));
     let details: Vec<&str> = parts.iter().map(|(_, detail, _)| detail.as_str()).collect();
