@@ -39,27 +39,30 @@ pub(crate) fn of_closed_image(survey: &Survey, disk: &DiskFacts) -> Option<Findi
         return None;
     }
     let (spec, place) = (disk.spec()?, destination.to_string());
-    if !is_source_gone {
-        let storage = survey.storage_of(disk)?;
-        // Ceph finds the migration by the old name too.
-        let steps = last_steps(*is_copied, |step| command("rbd", storage, step, &[&spec.image]));
-        let detail = format!("no image {spec}; the trash has it as the source of a migration");
-        let finding = Finding::of(Variant::MigratedAway { place }, detail);
-        return Some(finding.steps(survey.guest.vmid, steps));
-    }
-    let is_of_old_pool = disk.reading == Some(ImageReading::PoolMissing);
     let advice = Advice::RestoreAfterLostMigration.text();
-    let variant = match (is_of_old_pool, is_copied) {
-        (true, true) => Variant::OldPoolGoneAfterCopy { place },
-        (true, false) => Variant::OldPoolGoneBeforeCopy { place, advice },
-        (false, false) => Variant::MigrationWithoutSource { place, advice },
-        (false, true) => return None,
-    };
-    let detail = match is_of_old_pool {
-        true => format!("no pool {}", spec.pool),
-        false => format!("the header of {spec} names a source in a pool that does not exist"),
-    };
-    Some(Finding::of(variant, detail))
+    let no_pool = format!("no pool {}", spec.pool);
+    Some(match (disk.reading.as_ref()?, is_source_gone, is_copied) {
+        (ImageReading::InTrash(_), false, _) => {
+            let storage = survey.storage_of(disk)?;
+            // Ceph finds the migration by the old name too.
+            let steps =
+                last_steps(*is_copied, |step| command("rbd", storage, step, &[&spec.image]));
+            let detail = format!("no image {spec}; the trash has it as the source of a migration");
+            Finding::of(Variant::MigratedAway { place }, detail).steps(survey.guest.vmid, steps)
+        }
+        (ImageReading::PoolMissing, true, true) => {
+            Finding::of(Variant::OldPoolGoneAfterCopy { place }, no_pool)
+        }
+        (ImageReading::PoolMissing, true, false) => {
+            Finding::of(Variant::OldPoolGoneBeforeCopy { place, advice }, no_pool)
+        }
+        (ImageReading::Unknown(failure), true, false) if failure.is_one_of(&[libc::ENOENT]) => {
+            let detail =
+                format!("the header of {spec} names a source in a pool that does not exist");
+            Finding::of(Variant::MigrationWithoutSource { place, advice }, detail)
+        }
+        _ => return None,
+    })
 }
 
 /// Returns the commands that finish a migration. A second `execute` would fail.
