@@ -5,13 +5,12 @@ use crate::facts::client_evidence::ClientEvidence;
 use crate::facts::krbd::KernelFacts;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::members::OwnerAway;
-use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::{BeyondDisks, NodeFacts};
 use crate::read::pve::local_resources::left_behind;
 use crate::read::pve::members::Members;
 use crate::read::pve::node::running;
 use crate::read::pve::storage::StorageConfig;
-use crate::read::pve::{ha, snippet};
+use crate::read::pve::{ha, hookscript, snippet};
 use crate::sys::root::Root;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,10 +23,10 @@ pub fn node_facts(
     quorate: Reading<bool>,
     kernel: KernelFacts,
 ) -> NodeFacts {
-    let own_script = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.own_script);
     let here = guest.node == name;
     let snippets = if here {
-        snippet::check_snippets(root, config, guest, own_script.as_deref())
+        [hookscript::troubles(root, config, guest), snippet::check_snippets(root, config, guest)]
+            .concat()
     } else {
         Vec::new()
     };

@@ -4,6 +4,7 @@
 //! set and again before every call.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::pve::guest::Guest;
 use crate::facts::pve::our_snippet::ours;
 use crate::facts::pve::perl::excerpt;
 use crate::facts::pve::snippet::{OWN_SCRIPT, ScriptFault, SnippetFacts};
@@ -37,6 +38,16 @@ struct ScriptRefusal(Reading<String>, Option<ScriptFault>);
 /// That mounts a share, and fails for a storage that is disabled or not on this node.
 pub fn activates_storage(root: &Root) -> Result<bool, Failure> {
     has_version(root, "libpve-guest-common-perl", ACTIVATES_STORAGE)
+}
+
+/// Returns the [`trouble`] of a guest's hookscript, and of the script that it calls.
+pub fn troubles(root: &Root, storages: &StorageConfig, guest: &Guest) -> Vec<SnippetFacts> {
+    let own_script = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.own_script);
+    let scripts = [(Caller::ProxmoxVe, &guest.hookscript), (Caller::Snippet, &own_script)];
+    let of_script = |(caller, volid): (Caller, &Option<String>)| {
+        trouble(root, storages, &guest.node, caller, volid.as_ref()?)
+    };
+    scripts.into_iter().filter_map(of_script).collect()
 }
 
 /// Returns what keeps a script from running on `node`, which is this one, or may do so.
@@ -163,3 +174,86 @@ pub fn why_it_failed(script: &Path) -> Option<String> {
 
 /// The kernel reads no more of a script's first line (`BINPRM_BUF_SIZE`).
 const LONGEST_FIRST_LINE: u64 = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::pve::config_types::Kind;
+    use crate::read::pve::guest::{ConfigSource, read_guest};
+    use crate::read::pve::{snippet, storage};
+    use crate::testing::{put, tree};
+    use std::os::unix::fs::PermissionsExt;
+
+    fn set_mode(root: &Root, path: &str, mode: u32) {
+        let permissions = std::fs::Permissions::from_mode(mode);
+        std::fs::set_permissions(root.path(path), permissions).unwrap();
+    }
+
+    #[test]
+    fn a_file_is_checked_as_pve_does_and_a_failure_is_explained() {
+        let (_directory, root) = tree::<&str>(&[]);
+        let refused = || snippet::check(&root, "/x", "local:snippets/x").err().unwrap_or_default();
+        assert!(refused().starts_with("script 'local:snippets/x' does not exist ("));
+        for (text, mode, why) in [
+            ("", 0o644, "script 'local:snippets/x' is not executable ("),
+            ("", 0o700, ""),
+            ("#!/bin/sh\nexit 0\n", 0o755, ""),
+            ("#! /bin/sh -e\n", 0o755, ""),
+            ("#!/bin/sh\r\nexit 0\r\n", 0o755, "Windows line endings"),
+            ("#!/usr/bin/env bash\r\n", 0o755, "Windows line endings"),
+            ("#!/opt/nothing/python2\n", 0o755, "needs /opt/nothing/python2, which is not there"),
+        ] {
+            put(&root, "/x", text);
+            set_mode(&root, "/x", mode);
+            assert_eq!(refused().is_empty(), mode != 0o644, "{text}");
+            let refused = refused() + &why_it_failed(&root.path("/x")).unwrap_or_default();
+            assert!(refused.contains(why), "{text}: {refused}");
+            assert_eq!(refused.is_empty(), why.is_empty(), "{text}: {refused}");
+        }
+    }
+
+    /// What is reported of a VM's hookscript and of its cloud-init snippet.
+    fn told(root: &Root, hookscript: &str, user: &str) -> Vec<(String, Option<String>)> {
+        let config = "dir: aa\n\tpath /srv\n\nlinbit: cc\n\nrbd: ceph\n\tpool rbd\n\n\
+            nfs: far\n\tpath /mnt/far\n\tserver s\n\texport /e\n";
+        let storages = storage::parse("storage.cfg", config.as_bytes());
+        let text =
+            format!("hookscript: {hookscript}\ncicustom: user={user}\nide2: ceph:vm-7-cloudinit\n");
+        let (kind, config) = (Kind::Qemu, text.as_bytes());
+        let source = ConfigSource { vmid: 7, kind, node: "n1", file: "7.conf", config };
+        let guest = read_guest(&source, &storages);
+        let files = snippet::check_snippets(root, &storages, &guest);
+        let all = troubles(root, &storages, &guest).into_iter().chain(files);
+        all.map(|facts| (facts.option, facts.refused.known().cloned())).collect()
+    }
+
+    #[test]
+    fn what_a_start_will_fail_at_is_told_apart_from_what_is_not_known() {
+        let (_directory, root) = tree(&[("/srv/snippets/good", ""), ("/srv/snippets/plain", "")]);
+        set_mode(&root, "/srv/snippets/good", 0o755);
+        let good = "aa:snippets/good";
+        assert_eq!(told(&root, good, "aa:snippets/plain"), []);
+        let refused = |option: &str, why: &str| vec![(option.to_owned(), Some(why.to_owned()))];
+        let unknown = |option: &str| vec![(option.to_owned(), None)];
+        let script = |volid| told(&root, volid, good);
+        let snippet = |volid| told(&root, good, volid);
+        let missing = "script 'aa:snippets/no' does not exist (/srv/snippets/no)";
+        assert_eq!(script("aa:snippets/no"), refused("hookscript", missing));
+        let plain = "script 'aa:snippets/plain' is not executable (/srv/snippets/plain)";
+        assert_eq!(script("aa:snippets/plain"), refused("hookscript", plain));
+        let none = "storage 'none' does not exist";
+        assert_eq!(script("none:snippets/x"), refused("hookscript", none));
+        // Before 9.3, Proxmox VE mounts nothing for a hookscript.
+        let far = "script 'far:snippets/x' does not exist (/mnt/far/snippets/x)";
+        assert_eq!(script("far:snippets/x"), refused("hookscript", far));
+        assert_eq!(script("cc:snippets/x"), unknown("hookscript"));
+        let missing = "volume 'aa:snippets/no' does not exist (/srv/snippets/no)";
+        assert_eq!(snippet("aa:snippets/no"), refused("cicustom user", missing));
+        assert_eq!(snippet("far:snippets/x"), unknown("cicustom user"));
+        std::fs::create_dir_all(root.path("/mnt/far/snippets")).unwrap();
+        assert_eq!(snippet("far:snippets/x"), unknown("cicustom user"), "nothing is mounted there");
+        put(&root, "/proc/self/mountinfo", "30 22 0:40 / /mnt/far rw - nfs4 s:/e rw\n");
+        let missing = "volume 'far:snippets/x' does not exist (/mnt/far/snippets/x)";
+        assert_eq!(snippet("far:snippets/x"), refused("cicustom user", missing));
+    }
+}

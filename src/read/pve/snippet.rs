@@ -1,5 +1,5 @@
 //! Checks the files that a guest's start needs: cloud-init snippets, ISO images, file-based disks
-//! and firmware. For its scripts it asks [`hookscript`].
+//! and firmware.
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, cause_text, error_text};
@@ -8,7 +8,6 @@ use crate::facts::pve::perl::excerpt;
 use crate::facts::pve::snippet::{FIRMWARE, SnippetFacts, UnmountedStorage, parse};
 use crate::facts::pve::volume::own_file;
 use crate::read::pve::firmware;
-use crate::read::pve::hookscript::{self, Caller};
 use crate::read::pve::mounts::Mounts;
 use crate::read::pve::storage::{OtherStorage, StorageConfig};
 use crate::sys::process::{self, Status};
@@ -23,14 +22,8 @@ use std::time::Duration;
 /// The timeout for checking a file, which may be on an unreachable file server.
 const STAT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the files that make a guest's start fail, and those that cannot be checked. `own_script`
-/// is the one that our snippet calls.
-pub fn check_snippets(
-    root: &Root,
-    storages: &StorageConfig,
-    guest: &Guest,
-    own_script: Option<&str>,
-) -> Vec<SnippetFacts> {
+/// Returns the files that make a guest's start fail, and those that cannot be checked.
+pub fn check_snippets(root: &Root, storages: &StorageConfig, guest: &Guest) -> Vec<SnippetFacts> {
     type Look = fn(&Root, &StorageConfig, &str) -> Result<(), Reading<String>>;
     let refused = |option: &str, volid: &str, look: Look| {
         let refused = look(root, storages, volid).err()?;
@@ -44,9 +37,6 @@ pub fn check_snippets(
             fault: None,
         })
     };
-    let script = |caller, volid| hookscript::trouble(root, storages, &guest.node, caller, volid);
-    let named = guest.hookscript.iter().filter_map(|volid| script(Caller::ProxmoxVe, volid));
-    let own_script = own_script.and_then(|volid| script(Caller::Snippet, volid));
     let parts = guest.cicustom.iter();
     let parts = parts.filter_map(|(part, id)| refused(&format!("cicustom {part}"), id, cicustom));
     let isos = guest.isos.iter().filter_map(|(key, volid)| refused(key, volid, iso));
@@ -56,7 +46,7 @@ pub fn check_snippets(
     let files = files.filter_map(|(key, volid)| refused(key, volid, disk));
     let files = files.filter(|file| file.refused.known().is_some());
     let firmware = guest.firmware.iter().filter_map(|path| missing_firmware(root, path));
-    named.chain(own_script).chain(parts).chain(isos).chain(files).chain(firmware).collect()
+    parts.chain(isos).chain(files).chain(firmware).collect()
 }
 
 /// Returns the kind of a volume's storage if that is known not to be mounted.
@@ -300,39 +290,7 @@ pub fn check(root: &Root, path: &str, volid: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::pve::config_types::Kind;
-    use crate::read::pve::guest::{ConfigSource, read_guest};
     use crate::read::pve::storage;
-    use crate::testing::{put, tree};
-
-    fn set_mode(root: &Root, path: &str, mode: u32) {
-        let permissions = std::fs::Permissions::from_mode(mode);
-        std::fs::set_permissions(root.path(path), permissions).unwrap();
-    }
-
-    #[test]
-    fn a_file_is_checked_as_pve_does_and_a_failure_is_explained() {
-        let (_directory, root) = tree::<&str>(&[]);
-        let refused = || check(&root, "/x", "local:snippets/x").err().unwrap_or_default();
-        assert!(refused().starts_with("script 'local:snippets/x' does not exist ("));
-        for (text, mode, why) in [
-            ("", 0o644, "script 'local:snippets/x' is not executable ("),
-            ("", 0o700, ""),
-            ("#!/bin/sh\nexit 0\n", 0o755, ""),
-            ("#! /bin/sh -e\n", 0o755, ""),
-            ("#!/bin/sh\r\nexit 0\r\n", 0o755, "Windows line endings"),
-            ("#!/usr/bin/env bash\r\n", 0o755, "Windows line endings"),
-            ("#!/opt/nothing/python2\n", 0o755, "needs /opt/nothing/python2, which is not there"),
-        ] {
-            put(&root, "/x", text);
-            set_mode(&root, "/x", mode);
-            assert_eq!(refused().is_empty(), mode != 0o644, "{text}");
-            let refused =
-                refused() + &hookscript::why_it_failed(&root.path("/x")).unwrap_or_default();
-            assert!(refused.contains(why), "{text}: {refused}");
-            assert_eq!(refused.is_empty(), why.is_empty(), "{text}: {refused}");
-        }
-    }
 
     #[test]
     fn paths_follow_the_storage() {
@@ -346,49 +304,5 @@ mod tests {
         {
             assert!(path(&storages, bad).is_err(), "{bad}");
         }
-    }
-
-    /// What is reported of a VM's hookscript and of its cloud-init snippet.
-    fn told(root: &Root, hookscript: &str, user: &str) -> Vec<(String, Option<String>)> {
-        let config = "dir: aa\n\tpath /srv\n\nlinbit: cc\n\nrbd: ceph\n\tpool rbd\n\n\
-            nfs: far\n\tpath /mnt/far\n\tserver s\n\texport /e\n";
-        let storages = storage::parse("storage.cfg", config.as_bytes());
-        let text =
-            format!("hookscript: {hookscript}\ncicustom: user={user}\nide2: ceph:vm-7-cloudinit\n");
-        let (kind, config) = (Kind::Qemu, text.as_bytes());
-        let source = ConfigSource { vmid: 7, kind, node: "n1", file: "7.conf", config };
-        let all =
-            check_snippets(root, &storages, &read_guest(&source, &storages), None).into_iter();
-        all.map(|facts| (facts.option, facts.refused.known().cloned())).collect()
-    }
-
-    #[test]
-    fn what_a_start_will_fail_at_is_told_apart_from_what_is_not_known() {
-        let (_directory, root) = tree(&[("/srv/snippets/good", ""), ("/srv/snippets/plain", "")]);
-        set_mode(&root, "/srv/snippets/good", 0o755);
-        let good = "aa:snippets/good";
-        assert_eq!(told(&root, good, "aa:snippets/plain"), []);
-        let refused = |option: &str, why: &str| vec![(option.to_owned(), Some(why.to_owned()))];
-        let unknown = |option: &str| vec![(option.to_owned(), None)];
-        let script = |volid| told(&root, volid, good);
-        let snippet = |volid| told(&root, good, volid);
-        let missing = "script 'aa:snippets/no' does not exist (/srv/snippets/no)";
-        assert_eq!(script("aa:snippets/no"), refused("hookscript", missing));
-        let plain = "script 'aa:snippets/plain' is not executable (/srv/snippets/plain)";
-        assert_eq!(script("aa:snippets/plain"), refused("hookscript", plain));
-        let none = "storage 'none' does not exist";
-        assert_eq!(script("none:snippets/x"), refused("hookscript", none));
-        // Before 9.3, Proxmox VE mounts nothing for a hookscript.
-        let far = "script 'far:snippets/x' does not exist (/mnt/far/snippets/x)";
-        assert_eq!(script("far:snippets/x"), refused("hookscript", far));
-        assert_eq!(script("cc:snippets/x"), unknown("hookscript"));
-        let missing = "volume 'aa:snippets/no' does not exist (/srv/snippets/no)";
-        assert_eq!(snippet("aa:snippets/no"), refused("cicustom user", missing));
-        assert_eq!(snippet("far:snippets/x"), unknown("cicustom user"));
-        std::fs::create_dir_all(root.path("/mnt/far/snippets")).unwrap();
-        assert_eq!(snippet("far:snippets/x"), unknown("cicustom user"), "nothing is mounted there");
-        put(&root, "/proc/self/mountinfo", "30 22 0:40 / /mnt/far rw - nfs4 s:/e rw\n");
-        let missing = "volume 'far:snippets/x' does not exist (/mnt/far/snippets/x)";
-        assert_eq!(snippet("far:snippets/x"), refused("cicustom user", missing));
     }
 }
