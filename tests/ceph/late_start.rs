@@ -215,7 +215,7 @@ impl Boot {
     /// Waits for this many more rounds of the service. Each one asks for systemd's state.
     fn await_rounds(&self, count: usize) {
         let rounds = |boot: &Self| {
-            let calls = std::fs::read_to_string(boot.node.path("/fakes.log")).unwrap();
+            let calls = std::fs::read_to_string(boot.node.path("/fakes.log")).unwrap_or_default();
             calls.matches("systemctl is-system-running").count()
         };
         let before = rounds(self);

@@ -124,6 +124,14 @@ fn a_disk_that_was_reset_before_a_wait_is_not_said_to_be_left_alone() {
     assert!(!ran.stdout.contains("is not reset"), "{ran:#?}");
 }
 
+/// A signal that is ignored stays so, as SIGHUP is if the tests run under `nohup`.
+fn heed_signals(command: &mut Command) {
+    let mut env = Command::new("env");
+    env.arg("--default-signal").arg(command.get_program()).args(command.get_args());
+    env.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    *command = env;
+}
+
 /// Otherwise the snapshot would inherit an empty map, and the disk read zeros after the rollback.
 #[test]
 fn a_signal_lets_the_rebuild_after_a_reset_finish() {
@@ -136,7 +144,7 @@ fn a_signal_lets_the_rebuild_after_a_reset_finish() {
                 exec /usr/bin/rbd \"$@\"\n"
         );
         executable(&vm.node.path("/bin/rbd"), &rbd);
-        let ran = start_by(&vm.node, vm.vmid, "600", 9, |_| ());
+        let ran = start_by(&vm.node, vm.vmid, "600", 9, heed_signals);
         assert!(all_there(&vm.node, &vm.spec) && vm.node.flags(&vm.spec).is_empty(), "{ran:#?}");
         assert!(ran.code == -1 && ran.stderr.contains("finishes the rebuild"), "{ran:#?}");
         let calls = std::fs::read_to_string(vm.node.path("/fakes.log")).unwrap();
