@@ -62,7 +62,12 @@ impl Fsids {
 
 /// A connection without its user.
 fn place(connection: &Connection) -> Connection {
-    Connection { user: String::new(), keyring: None, ..connection.clone() }
+    Connection {
+        user: String::new(),
+        keyring: None,
+        conf_authentication: None,
+        ..connection.clone()
+    }
 }
 
 /// Returns the fsid in the connection's ceph.conf. Ceph's tools and `pveceph init` both write it.

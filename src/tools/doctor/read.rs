@@ -479,7 +479,7 @@ fn snippet(
     SnippetState { volid, path, there, storage_off }
 }
 
-/// Returns the guests' own scripts that are known not to run.
+/// Returns the guests' own scripts that Proxmox VE would refuse.
 fn own_scripts(
     root: &Root,
     node: &str,
@@ -489,7 +489,8 @@ fn own_scripts(
     let broken = |(vmid, volid): (u32, &String)| {
         let (config, script) = (config.as_ref().ok()?, ours(volid)?.own_script?);
         let trouble = hookscript::trouble(root, config, node, Caller::Snippet, &script)?;
-        trouble.refused.known().is_some().then_some((vmid, trouble))
+        let is_refused = trouble.refused.known().is_some() && trouble.missing_interpreter.is_none();
+        is_refused.then_some((vmid, trouble))
     };
     hookscripts(guests).filter_map(broken).collect()
 }
