@@ -65,8 +65,7 @@ pub enum OwnScriptRun {
 pub struct ScriptSuccess {
     /// The script's volume ID.
     pub script: String,
-    /// When the script began, since the boot. The records of release 0.3.7 do not have it.
-    #[serde(default)]
+    /// When the script began, since the boot.
     pub began: Duration,
     /// When the script ended, since the boot.
     pub at: Duration,

@@ -274,7 +274,7 @@ fn a_script_runs_once_although_a_dead_client_still_has_its_watch() {
     assert_eq!(boot.pre_starts(vmid), 1);
 }
 
-/// The files are those that release 0.3.7 leaves in /run when it is upgraded during a boot.
+/// The files are those that release 0.3.8 leaves in /run when it is upgraded during a boot.
 #[test]
 fn a_start_that_the_last_release_has_deferred_is_made_and_runs_the_script() {
     let mut boot = Boot::on(Lab::shared());
@@ -283,8 +283,8 @@ fn a_start_that_the_last_release_has_deferred_is_made_and_runs_the_script() {
     boot.task("qmstart", &vmid.to_string(), "TASK ERROR: hookscript error\n");
     let note =
         r#"{"note":{"episode":{"secs":0,"nanos":0},"at":{"secs":9,"nanos":5},"reason":"no Ceph"}}"#;
-    let ledger = r#"{"entries":{"VMID":{"episode":{"secs":0,"nanos":0},"by_person":false,"state":{"Waiting":{"disks":{"Away":"no Ceph"},"since":{"secs":0,"nanos":0},"asked":null,"failures":0}}}},"is_open":true,"is_past_boot":false,"is_start_all_over":true,"asked":null,"bulk_starts":[],"waiting_since":null,"is_mailed":false}"#;
-    let success = r#"{"script":"local:snippets/VMID.sh","at":{"secs":8,"nanos":0}}"#;
+    let ledger = r#"{"entries":{"VMID":{"episode":{"secs":0,"nanos":0},"by_person":false,"state":{"Waiting":{"disks":{"Away":"no Ceph"},"since":{"secs":0,"nanos":0},"asked":null,"failures":0}}}},"is_open":true,"is_past_boot":false,"is_start_all_over":true,"asked":null,"bulk_starts":[],"waiting_since":null,"is_mailed":false,"earlier_mounts":{}}"#;
+    let success = r#"{"script":"local:snippets/VMID.sh","began":{"secs":7,"nanos":0},"at":{"secs":8,"nanos":0}}"#;
     let files =
         [("put-off,VMID", note), ("late-start-ledger.json", ledger), ("pre-start,VMID", success)];
     let with_vmid = |text: &str| text.replace("VMID", &vmid.to_string());

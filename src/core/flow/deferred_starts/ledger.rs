@@ -53,7 +53,6 @@ pub struct Ledger {
     pub waiting_since: Option<Duration>,
     pub is_mailed: bool,
     /// The mounts of each guest's devices from before it began to wait, such as those of fstab.
-    #[serde(default)]
     pub earlier_mounts: BTreeMap<u32, Vec<DeviceMount>>,
     #[serde(default)]
     pub attendance: Attendance,
