@@ -234,6 +234,9 @@ fn no_osd_is_blamed_while_the_network_between_them_is_down() {
     link::image(&node.lab, &format!("rbd/vm-{vmid}-disk-0"));
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
     run("ceph config set mon mon_pg_stuck_threshold 5");
+    // Each OSD reports the other two. A busy monitor would read all reports at once and mark all
+    // three down, so that no group peers. This lets it mark only the first.
+    run("ceph config set mon mon_osd_min_up_ratio 0.7");
     run("ip route add blackhole 127.0.0.2/32 table local");
     let mut told = String::new();
     wait_until("the groups are reported as peering", Duration::from_mins(4), || {
