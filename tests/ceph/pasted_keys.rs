@@ -15,9 +15,13 @@ const CEPH_CONF: &str = "\
     KEY\nPAD KEY\nPAD = KEY\nkey = KEY\nkeyring = KEY\nmon_host = KEY\nmon_host_override = KEY\n\
     fsid = KEY\nms_type = KEY\npublic_network = KEY\n[KEY]";
 
-/// Each file with its usual text, if the node does not have one, and the lines to add to it, one at
-/// a time. A comment is added too. `PAD` moves the key to where quoted text may be cut off.
-const FILES: [(&str, &str, &str); 19] = [
+const VM_CONFIG: &str = "/etc/pve/nodes/pve1/qemu-server/VMID.conf";
+
+/// A file, its usual text if the node does not have one, and the lines to add to it, one at a time.
+/// A comment is added too. `PAD` moves the key to where quoted text may be cut off.
+type File = (&'static str, &'static str, &'static str);
+
+const STORAGES_AND_GUESTS: &[File] = &[
     (
         "/etc/pve/storage.cfg",
         "",
@@ -25,7 +29,7 @@ const FILES: [(&str, &str, &str); 19] = [
             \tmonhost KEY\n\tmon_host KEY\n\tpool=KEY\n\tnamespace KEY\n\tusername KEY",
     ),
     (
-        "/etc/pve/nodes/pve1/qemu-server/VMID.conf",
+        VM_CONFIG,
         "",
         "KEY\nPAD KEY\nkey: KEY\nname: KEY\nlock: KEY\nscsi2: ceph-vm:KEY\nscsi2: KEY\n\
             scsi2: ceph-vm:vm-VMID-disk-2,PAD,KEY\nscsi2: ceph-vm:vm-VMID-disk-2,cache=KEY\n\
@@ -37,10 +41,16 @@ const FILES: [(&str, &str, &str); 19] = [
         "rootfs: ceph-vm:vm-100-disk-0\n",
         "KEY\nlxc.key: KEY\nmp0: KEY,mp=/a\nmp0: ceph-vm:vm-100-disk-1,mp=/a,ro=KEY\ndev0: KEY",
     ),
+];
+
+const FILES_OF_CEPH: &[File] = &[
     ("/etc/pve/ceph.conf", "", CEPH_CONF),
     ("/etc/pve/priv/ceph/far.conf", "[global]\n", CEPH_CONF),
     ("/etc/pve/priv/ceph/ceph-vm.keyring", "", "KEY\nPAD = KEY\nkey = KEY!\n[KEY]\nkey = KEY"),
     ("/etc/pve/priv/ceph/far.keyring", "[client.KEY]\n", "key = KEY"),
+];
+
+const OTHER_FILES: &[File] = &[
     ("/etc/pve/rbd-preflight.yaml", "", SETTINGS),
     ("/etc/rbd-preflight/config.yaml", "", "KEY\nkey: KEY\non_error: KEY"),
     ("/etc/pve/ha/resources.cfg", "vm: VMID\n", "KEY\n\tkey KEY\n\tstate KEY\n\tgroup KEY"),
@@ -152,16 +162,30 @@ fn node_with_vm() -> (Node, u32) {
 }
 
 #[test]
-fn a_key_in_any_file_is_in_no_output_and_in_no_file_of_the_tool() {
+fn a_key_in_a_storage_or_a_guest_is_in_no_output_and_in_no_file_of_the_tool() {
+    assert_no_leak_from(STORAGES_AND_GUESTS);
+}
+
+#[test]
+fn a_key_in_a_file_of_ceph_is_in_no_output_and_in_no_file_of_the_tool() {
+    assert_no_leak_from(FILES_OF_CEPH);
+}
+
+#[test]
+fn a_key_in_any_other_file_is_in_no_output_and_in_no_file_of_the_tool() {
+    assert_no_leak_from(OTHER_FILES);
+}
+
+fn assert_no_leak_from(files: &[File]) {
     let (node, vmid) = node_with_vm();
     let of_vm = |text: &str| text.replace("VMID", &vmid.to_string());
-    node.append(&of_vm(FILES[1].0), "hostpci1: mapping=gpu\n");
+    node.append(&of_vm(VM_CONFIG), "hostpci1: mapping=gpu\n");
     node.write("/etc/pve/ha/resources.cfg", &of_vm("vm: VMID\n\tgroup a\n"));
     // Ceph does not answer a client whose ceph.conf has such a key.
     node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 2\ndeadline: 5\n");
     let mut dice = dice();
     let mut leaks = Vec::new();
-    for (file, usual, lines) in FILES {
+    for &(file, usual, lines) in files {
         let file = of_vm(file);
         let before = std::fs::read_to_string(node.path(&file)).ok();
         let usual = if usual.is_empty() { before.as_deref().unwrap_or_default() } else { usual };
