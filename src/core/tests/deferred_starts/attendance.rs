@@ -93,6 +93,41 @@ fn what_was_there_at_the_first_look_is_no_sign_unless_it_is_a_terminal() {
 }
 
 #[test]
+fn a_drive_is_new_unless_it_has_moved_or_proxmox_ve_has_named_it() {
+    let guest = |node: &str, key: &str, volume: Option<&str>| GuestOutline {
+        node: node.into(),
+        drives: vec![NamedDrive { key: key.into(), volume: volume.map(Into::into) }],
+        ..GuestOutline::default()
+    };
+    for (earlier_volume, now, is_new) in [
+        (Some("a"), guest("pve1", "scsi1", Some("a")), false),
+        (Some("a"), guest("pve1", "scsi0", Some("b")), true),
+        (Some("a"), guest("pve2", "scsi0", Some("b")), false),
+        (Some("a"), guest("pve2", "scsi1", Some("b")), true),
+        (None, guest("pve1", "scsi0", Some("b")), false),
+        (None, guest("pve1", "scsi1", Some("b")), true),
+    ] {
+        let earlier = guest("pve1", "scsi0", earlier_volume);
+        assert_eq!(now.new_drive(&earlier).is_some(), is_new, "{earlier_volume:?} {now:?}");
+    }
+}
+
+#[test]
+fn the_service_looks_until_it_has_both_a_sign_and_a_record() {
+    let is_open_after = |edit: fn(&mut Activity)| {
+        let mut attendance = Attendance::default();
+        attendance.add_look(&with(quiet, edit)(), secs(100));
+        attendance.is_open()
+    };
+    assert!(!is_open_after(|it| it.open_terminal()));
+    assert!(is_open_after(|_| ()));
+    assert!(is_open_after(|it| {
+        it.open_terminal();
+        it.guests = unread();
+    }));
+}
+
+#[test]
 fn a_sign_that_cannot_be_read_is_not_a_no() {
     let failures: [fn(&mut Activity); 4] = [
         |it| it.terminals = unread(),
@@ -137,6 +172,14 @@ fn a_guest_is_left_to_a_person_five_minutes_after_its_first_start() {
             ("Ceph is back in time", |it| it.ceph_from = secs(399)),
             ("nobody is logged in", |it| it.activity = quiet().into()),
             ("its turn came late", |it| it.state().tasks[0].begun = secs(221)),
+            ("only another guest's turn came early", |it| {
+                it.state().tasks[0].kind = TaskKind::Start(OTHER);
+                it.state().add_start(221, failed());
+            }),
+            ("only a start of an earlier episode came early", |it| {
+                it.state().entry().episode = secs(221);
+                it.state().add_start(221, failed());
+            }),
             ("a person has asked for it", |it| it.state().ask_by_hand(100)),
             ("its QEMU answers", |it| it.state().guest().has_process = true),
         ],

@@ -127,6 +127,13 @@ fn a_deferred_start_looks_for_objections_before_and_after_its_repairs() {
 }
 
 #[test]
+fn a_start_that_is_deferred_again_names_the_storages_that_are_late() {
+    let node = FakeNode::without_ceph();
+    node.hook(Starter::Deferred);
+    assert_eq!(node.notes().unwrap()[&VMID].storages, ["ceph".to_owned()].into());
+}
+
+#[test]
 fn the_service_is_called_only_for_a_start_by_ha_while_ceph_is_away() {
     let by_ha = || {
         let mut node = FakeNode::without_ceph();
@@ -150,6 +157,9 @@ fn the_service_is_called_only_for_a_start_by_ha_while_ceph_is_away() {
             ("the service runs, or was stopped", |it| it.state().ledger.is_open = true),
         ],
     );
+    let node = by_ha();
+    node.hook(Starter::Program);
+    assert_eq!(node.notes().unwrap()[&VMID].episode, secs(99), "its episode begins with HA's try");
 }
 
 #[test]
@@ -241,7 +251,8 @@ fn a_script_is_spared_only_if_earlier_guests_wait_for_all_of_its_clusters() {
 #[test]
 fn a_script_counts_as_not_run_until_the_next_start() {
     let mut node = behind_guest_on_its_cluster();
-    node.state().add_start(99, failed());
+    // The start has begun in the same instant in which its hook writes the note.
+    node.state().add_start(100, failed());
     defer_before_script(&node, VMID);
     assert_eq!(node.state().status(true).unrun_scripts, [VMID].into());
     node.state().add_start(101, failed());

@@ -151,6 +151,27 @@ fn the_status_counts_the_guests_that_should_run_and_lists_those_that_wait() {
 }
 
 #[test]
+fn the_status_says_whether_any_guest_waits_that_no_person_has_asked_for() {
+    let mut node = deferred();
+    node.ask_by_hand(50);
+    assert!(!node.status(true).is_any_unattended);
+    node.add_waiting(OTHER);
+    assert!(node.status(true).is_any_unattended);
+}
+
+#[test]
+fn a_guest_counts_as_refused_only_if_something_else_has_its_place() {
+    use CloseReason::{Failed, HasRun, InUse, Mapped, Mounted, Rival, SharesDisk, TimedOut};
+    let mounted = Mounted { device: "sdb".into(), directory: None };
+    for reason in [SharesDisk(OTHER), Mapped(0), mounted, Rival(OTHER), InUse] {
+        assert!(reason.is_refusal(), "{reason:?}");
+    }
+    for reason in [HasRun, Failed(None), TimedOut] {
+        assert!(!reason.is_refusal(), "{reason:?}");
+    }
+}
+
+#[test]
 fn a_guest_is_only_called_down_if_no_start_is_to_come() {
     let is_down = |it: &NodeReading| it.status(false).down.contains_key(&VMID);
     holds_unless(

@@ -396,6 +396,10 @@ fn a_guest_that_shares_a_disk_is_left_to_proxmox_ve_only_while_nothing_can_write
             }),
         ],
     );
+    let mut beside_stopped = doubtful();
+    *beside_stopped.state() = with_common_disk();
+    beside_stopped.state().add_sharer(false, 50);
+    assert!(goes_on(&beside_stopped), "only a stopped guest has its disk outside Ceph");
     let mut in_use = doubtful();
     in_use.disks = DiskState::InUse(String::new());
     in_use.hook(Starter::Boot);

@@ -105,6 +105,24 @@ fn while_the_process_ends_only_a_map_that_its_reset_has_emptied_is_rebuilt() {
 }
 
 #[test]
+fn a_signal_waits_from_a_reset_until_its_rebuild_and_for_no_other_change() {
+    let features = Features::EXCLUSIVE_LOCK;
+    let (off, on) = (Change::DisableFeatures { features }, Change::EnableFeatures { features });
+    let reset = [off, on, REBUILD].map(|change| action("a", change));
+    let guarded = |planned: &[Action]| {
+        let (world, policy) = (Scripted::always(sample_survey()), before_start());
+        world.new_run(&policy).make(planned, &RepairFindings(&policy));
+        world.guarded.take()
+    };
+    let a = || Some("a".to_owned());
+    for later in [action("a", MAP), action("b", REBUILD)] {
+        assert_eq!(guarded(&[&reset[..], &[later]].concat()), [a(), a(), a(), None]);
+    }
+    assert_eq!(guarded(&reset[2..]), [None]);
+    assert_eq!(guarded(&[&reset[..2], &[action("b", REBUILD)]].concat()), [None, None, None]);
+}
+
+#[test]
 fn a_change_without_time_is_left_to_repair_unless_it_is_a_reset() {
     let report = |urgency| {
         let (world, policy) = (Scripted::always(sample_survey()), before_start());

@@ -13,6 +13,7 @@ use crate::rbd::spec::Spec;
 use crate::samples::{action, sample_survey};
 use crate::tests::values::{AWAY, KRBD, LIBRBD, image, unread, watch};
 use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
 
 const MAP: Change = Change::Map { noshare: false, rxbounce: false };
 const REBUILD: Change = Change::RebuildObjectMap { snapshot: None };
@@ -80,6 +81,10 @@ struct Scripted {
     reasons: RefCell<Vec<(Duration, Vec<Code>)>>,
     /// How many plans are yet to overlap an outage of /etc/pve.
     outages: Cell<usize>,
+    /// The image whose rebuild no signal cuts off, while the loop holds the guard.
+    rebuild_guard: RefCell<Weak<Spec>>,
+    /// The name of that image during each change.
+    guarded: RefCell<Vec<Option<String>>>,
 }
 
 impl Scripted {
@@ -98,6 +103,8 @@ impl Scripted {
             file_waits: RefCell::default(),
             reasons: RefCell::default(),
             outages: Cell::default(),
+            rebuild_guard: RefCell::default(),
+            guarded: RefCell::default(),
         }
     }
 
@@ -169,6 +176,8 @@ impl GuestWorld for Scripted {
     fn change(&self, (): (), batch: &ChangeBatch<'_>, _: &Survey) -> Vec<ActionReport> {
         self.note(Call::Change);
         self.limits.borrow_mut().push(batch.recheck);
+        let guarded = self.rebuild_guard.borrow().upgrade();
+        self.guarded.borrow_mut().push(guarded.map(|spec| spec.image.clone()));
         report_all(batch.actions, &self.result)
     }
 
@@ -180,6 +189,12 @@ impl GuestWorld for Scripted {
     }
 
     fn hold_signals(&self) -> impl Sized {}
+
+    fn finish_rebuild_first(&self, image: Spec) -> impl Sized {
+        let guard = Rc::new(image);
+        self.rebuild_guard.replace(Rc::downgrade(&guard));
+        guard
+    }
 
     fn is_ending(&self) -> bool {
         self.is_ending
