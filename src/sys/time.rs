@@ -13,6 +13,11 @@ pub fn since_boot() -> Duration {
     clock.map_or_default(Duration::from)
 }
 
+/// Returns the time of the boot since 1970. It moves whenever the clock is stepped.
+pub fn boot_time() -> Duration {
+    now().saturating_sub(since_boot())
+}
+
 /// Returns a random delay of up to 500 ms, so that guests started together do not retry in
 /// lockstep.
 pub fn jitter() -> Duration {

@@ -6,8 +6,9 @@
 use crate::base::reading::Failure;
 use crate::facts::activity::WebTask;
 use crate::sys::root::Root;
-use crate::sys::time::{now, since_boot};
+use crate::sys::time::boot_time;
 use serde::Deserialize;
+use serde_json::json;
 use std::time::Duration;
 
 const CLUSTER_LOG: &str = "/etc/pve/.clusterlog";
@@ -29,16 +30,14 @@ struct ClusterLogEntry {
 
 pub fn read_web_tasks(root: &Root) -> Result<Vec<WebTask>, Failure> {
     match root.read_text(CLUSTER_LOG)? {
-        Some(text) => parse_web_tasks(&text, now().saturating_sub(since_boot())),
+        Some(text) => parse_web_tasks(&text, boot_time()),
         None => Ok(Vec::new()),
     }
 }
 
 /// `booted` is the time of this node's boot since 1970.
 fn parse_web_tasks(text: &str, booted: Duration) -> Result<Vec<WebTask>, Failure> {
-    // pmxcfs escapes quotes but no backslash, so a user such as `DOMAIN\jane@ad` spoils its JSON.
-    let text = text.replace("\\\"", "'").replace('\\', "\\\\");
-    let log: ClusterLog = serde_json::from_str(&text)
+    let log: ClusterLog = serde_json::from_str(&as_valid_json(text))
         .map_err(|error| Failure::new(format!("read {CLUSTER_LOG}"), error.to_string()))?;
     let mut tasks = Vec::new();
     for ClusterLogEntry { time, tag, node, user, msg } in log.data {
@@ -52,6 +51,25 @@ fn parse_web_tasks(text: &str, booted: Duration) -> Result<Vec<WebTask>, Failure
         }
     }
     Ok(tasks)
+}
+
+/// Escapes each entry's user and message. pmxcfs escapes no backslash in either and no quote in
+/// the user, and it cuts a long message anywhere. But each entry has a line of its own.
+fn as_valid_json(text: &str) -> String {
+    let mut valid = String::new();
+    for line in text.lines() {
+        if let Some((head, rest)) = line.split_once(r#""user": ""#)
+            && let Some((user, rest)) = rest.split_once(r#"", "msg": ""#)
+            && let Some((message, comma)) = rest.rsplit_once("\"}")
+        {
+            let (user, message) = (json!(user), json!(message));
+            valid += &format!(r#"{head}"user": {user}, "msg": {message}}}{comma}"#);
+        } else {
+            valid += line;
+        }
+        valid.push('\n');
+    }
+    valid
 }
 
 #[cfg(test)]
@@ -81,10 +99,20 @@ mod tests {
             ("pvescheduler", "root@pam", "starting task UPID:e"),
         ];
         assert_eq!(tasks_in(&others), []);
-        for user in ["root@pam", "DOMAIN\\user@ad"] {
+        for user in ["root@pam", "DOMAIN\\user@ad", "a\"b@pve"] {
             let (upid, node) = ("UPID:f".to_owned(), "pve2".to_owned());
             let task = WebTask { upid, user: user.to_owned(), node, begun: Duration::from_mins(1) };
             assert_eq!(tasks_in(&[("pvedaemon", user, "starting task UPID:f")]), [task]);
+        }
+    }
+
+    #[test]
+    fn no_other_message_spoils_the_log() {
+        let task = ("pvedaemon", "root@pam", "starting task UPID:f");
+        for notes in [r"C:\", r"\u4e2d\", r"\u4e2d\u4e", r#"\\"a\""#, r#"\"},"#, "a\tb\r"] {
+            let message = format!("update VM 516: -description {notes}");
+            let update = ("pvedaemon", "root@pam", message.as_str());
+            assert_eq!(tasks_in(&[update, task, update]), tasks_in(&[task]), "{notes}");
         }
     }
 
