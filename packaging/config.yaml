@@ -63,8 +63,16 @@
 # If Ceph is not ready at boot, the tool defers a guest's start until Ceph serves its disks. This is how long after the
 # boot it keeps trying. 0 turns deferred starts off. At boot, the hook then waits for Ceph until `deadline`, and lets
 # Proxmox VE try the start. If Ceph is still not ready, that start fails, and the tool does not retry it.
-# A guest that is held up for more than five minutes waits for you instead, if you have stepped in.
 #late_start: 86400
+
+# If a guest's start is held up for longer than this, and somebody has stepped in, the tool leaves the guest to that
+# person. To step in is to type in a terminal on the node, begin a task in the web interface, add a guest or a drive, or
+# run `rbd-preflight start --all --onboot`. A value above `late_start` turns this rule off, which also suits a site
+# whose automation logs in with a password or creates disks.
+# A longer time is a risk: until it is over, the tool starts the guest even if you have restored a copy under another
+# VMID, or are using its disks in a way that the tool cannot see. Two guests then have the same addresses, or write to
+# the same disk. So turn a guest's automatic start off before you replace it.
+#leave_to_person_after: 300
 
 # Whether the hook maps a guest's krbd disks before the start. The hook maps all of them at once, and retries if a map
 # fails. With `false`, Proxmox VE maps them itself.
@@ -101,6 +109,8 @@
 # The disks that several guests write to on purpose, such as `[scsi1]` with a cluster file system. Put this setting under
 # `guests`, for each of these guests. Another guest with that disk then no longer keeps this one from starting. That
 # holds for any storage, for a passed-through disk, and for a container's mount point outside Ceph, such as `[mp0]`.
+# The exception is a deferred start with a disk on Ceph: if the other guest is only started by hand, it still keeps this
+# one down while it runs or if its config has changed, because it may be in use for a rescue.
 # For a VM's disk on Ceph, the hook lets the VM start no matter which other clients write to it. The image must not have
 # the feature exclusive-lock (create it with `rbd create --image-shared`). Keep it on a storage without `krbd`, because
 # Proxmox VE turns that feature on when it maps an image.

@@ -16,6 +16,7 @@ use crate::diagnose::kernel::device;
 use crate::facts::outage::Outage;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::PMXCFS_WAIT;
+use crate::flow::world::BootStatus;
 use crate::node::many_guests::{BulkSurveyOptions, survey_and_judge};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::findings::Code;
@@ -91,11 +92,18 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
         |_| in_words(&report, &settings(), options.verbose),
     );
     let is_live = options.survey.is_none() && !options.json;
-    if is_live && checker.files.starts_later(report.survey.guest.vmid) {
-        let later = deferred_starts::starts_later();
-        outln!("{}", hanging("", &format!("Its start at boot was deferred: {later}."), width()));
+    if is_live {
+        let vmid = report.survey.guest.vmid;
+        print_wait(checker.files.boot_status_for(&[vmid]).as_ref(), vmid);
     }
     Ok(report.start_verdict().exit())
+}
+
+/// Says so if the guest waits for the service for deferred starts, or for a person.
+fn print_wait(status: Option<&BootStatus>, vmid: u32) {
+    for line in status.map_or_default(|status| deferred_starts::guest_lines(status, vmid)) {
+        outln!("{}", hanging("", &format!("{line}."), width()));
+    }
 }
 
 /// Calls `read` with the time that is left of `--deadline`, and again after an outage of /etc/pve.
@@ -243,11 +251,14 @@ fn print_many(root: &Root, checker: &Checker, results: &GuestReports, options: &
     }
     if named || options.verbose {
         let (settings, _) = load_readable_settings(root);
+        let vmids = Vec::from_iter(results.reports.iter().map(|it| it.survey.guest.vmid));
+        let status = if named { checker.files.boot_status_for(&vmids) } else { None };
         for report in &results.reports {
             if !named {
                 outln!();
             }
             out!("{}", in_words(report, &settings, options.verbose));
+            print_wait(status.as_ref(), report.survey.guest.vmid);
         }
         for finding in &results.findings {
             let image = plain(finding.image.as_deref().unwrap_or_default());

@@ -283,7 +283,8 @@ pub struct Start {
         value_parser = clap::value_parser!(u32).range(1..=20))]
     pub tries: u32,
     /// Do not try again after this many seconds [default: 600; with --all, `late_start` from the
-    /// settings]
+    /// settings]. With --all, guests may also be held up this long before they are left to you,
+    /// instead of `leave_to_person_after` if that is shorter
     #[arg(long, value_name = "SECONDS", value_parser = seconds(1..=604_800))]
     pub deadline: Option<u64>,
     /// Do not ask before changing anything

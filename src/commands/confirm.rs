@@ -48,11 +48,6 @@ const MEMBER_LIST_WAIT: Duration = Duration::from_secs(15);
 /// (`dfsm`, "all data is up to date"). Until then /etc/pve is as it was when this node went down.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// Waits until Proxmox VE would start guests and /etc/pve is in sync with the cluster.
-pub fn await_quorum(root: &Root) {
-    FreshQuorum::wait(root).settle(root);
-}
-
 /// Proxmox VE has quorum, but /etc/pve may still lack the other nodes' changes.
 pub struct FreshQuorum {
     since: Instant,
@@ -63,11 +58,17 @@ pub struct FreshQuorum {
 impl FreshQuorum {
     /// Returns when Proxmox VE would start guests (`PVE::API2::Nodes`, `startall`). It waits
     /// without limit, because no guest starts before that anyway. A signal ends the process.
-    pub fn wait(root: &Root) -> Self {
+    /// `meanwhile` is called once a second.
+    pub fn wait(root: &Root, meanwhile: impl Fn()) -> Self {
         if !pve_has_quorum(root) {
             let begun = Instant::now();
             errln!("rbd-preflight: waiting for quorum; Proxmox VE starts no guest before that");
+            let mut next_call = begun;
             while !pve_has_quorum(root) {
+                if Instant::now() >= next_call {
+                    meanwhile();
+                    next_call = Instant::now() + Duration::from_secs(1);
+                }
                 sleep(PAUSE);
             }
             errln!("rbd-preflight: waited {} s for quorum", begun.elapsed().as_secs());

@@ -2,20 +2,20 @@
 //! disks are available. With `--at-boot` it is the service that handles the starts deferred at
 //! boot. [`crate::flow::deferred_starts::service`] does the work.
 //!
-//! Only one process does that work at a time. So a person's command leaves a request, and either
-//! becomes the service, or follows the one that is running.
+//! Only one process does that work at a time. So a person's command either becomes the service, or
+//! leaves a request for the one that is running, and follows it.
 
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::error_text;
 use crate::change::deferred_starts::end_bulk_start;
 use crate::change::{ha_hand_back, session};
 use crate::commands::cli::Start as Options;
-use crate::commands::confirm::{await_quorum, confirm_start};
+use crate::commands::confirm::{FreshQuorum, confirm_start};
 use crate::commands::{history, say};
-use crate::facts::boot::Starter;
-use crate::flow::deferred_starts::ledger::{CloseReason, PersonRequest};
+use crate::flow::deferred_starts::ledger::{CloseReason, PersonRequest, RequestTime};
 use crate::flow::deferred_starts::node_reading::NodeReading;
-use crate::flow::deferred_starts::service::{Service, ServiceEnd};
+use crate::flow::deferred_starts::service::{Service, ServiceEnd, look_for_input};
+use crate::flow::world::{FlowEvent, World as _};
 use crate::journal::deferred_starts::{ServiceLock, read_ledger, service_runs, write_request};
 use crate::node::files::NodeFiles;
 use crate::node::world::RealWorld;
@@ -23,17 +23,27 @@ use crate::rbd::findings::{Advice, Code};
 use crate::read::pve::node::{guests_of_node, node_name};
 use crate::read::pve::{guest, ha, storage};
 use crate::read::settings::load_readable_settings;
-use crate::report::deferred_starts::{LOG, closed_line};
+use crate::report::deferred_starts::{LOG, closed_line, delay_in_words};
+use crate::report::layout::listed;
 use crate::report::text::title;
-use crate::settings::Mode;
 use crate::settings::policy::Policy;
+use crate::settings::{LEAST_ALLOWED_DELAY, Mode};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
+use crate::sys::{shutdown, syscalls};
 use anyhow::Result;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The minimum time limit for all starts together: the same as for one manual start.
 const ONE_START: Duration = Duration::from_mins(10);
+
+/// How long Ctrl-C waits for a guest that is being handed back to HA, and is disabled meanwhile.
+const HAND_BACK: Duration = Duration::from_secs(90);
+
+/// Whether this process does the service's work.
+static IS_SERVING: AtomicBool = AtomicBool::new(false);
 
 /// The time limits of one run.
 #[derive(Clone, Copy)]
@@ -49,49 +59,93 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
     let whole_run = options.deadline.map_or(by_settings, Duration::from_secs);
     let limits = ServiceLimits { watcher_grace: settings.watcher_grace, whole_run };
     if !options.at_boot {
-        return start_for_person(&world, options.yes, limits);
+        return start_for_person(&world, options, limits);
     }
     if settings.late_start.is_zero() {
         return Ok(Exit::Ready);
     }
     let lock = ServiceLock::take(root)?.ok_or_else(service_is_busy)?;
-    serve(&world, lock, Starter::Boot, limits)
+    serve(&world, lock, None, limits)
 }
 
 fn service_is_busy() -> anyhow::Error {
     ExitCodeError::error(Exit::Busy, format!("the service is already starting the guests: `{LOG}`"))
 }
 
-fn start_for_person(world: &RealWorld, yes: bool, limits: ServiceLimits) -> Result<Exit> {
+fn start_for_person(world: &RealWorld, options: &Options, limits: ServiceLimits) -> Result<Exit> {
     let root = &world.files.root;
     name_unchecked_guests(root);
-    let mut request = PersonRequest { at: since_boot(), vmids: Vec::new() };
+    let (at, mut vmids) = (since_boot(), Vec::new());
     let mut has_refused = false;
     let node = NodeReading::read_with_qemus(&world.files)?;
-    for (vmid, objection) in node.startable(&world.files, request.at) {
+    for (vmid, objection) in node.startable(&world.files, at) {
         match objection {
             Some(close_reason) => {
                 say("", &closed_line(vmid, &close_reason));
                 advise_start_by_number(vmid);
                 has_refused = true;
             }
-            None => request.vmids.push(vmid),
+            None => vmids.push(vmid),
         }
     }
-    if request.vmids.is_empty() {
+    if vmids.is_empty() {
         return answer_without_start(root, has_refused);
     }
     // This comes before the lock. A hook would take a command at its prompt for the service.
-    confirm_request(&world.files, &request, yes)?;
-    write_request(root, &request)?;
+    confirm_request(&world.files, &vmids, options.yes)?;
+    let (begin, has_deadline) = (since_boot(), options.deadline.is_some());
+    let time = RequestTime { begin, end: begin + limits.whole_run, has_deadline };
+    let request = PersonRequest { at, vmids, time };
+    handle_signals(root);
+    announce_allowed_delays(root, &request);
+
     let exit = serve_or_follow(world, &request, limits)?;
-    for (vmid, close_reason) in read_ledger(root)?.outcomes(&request).unwrap_or_default() {
+    let outcomes = read_ledger(root)?.outcomes(&request).unwrap_or_default();
+    for (vmid, close_reason) in &outcomes {
         if close_reason.is_refusal() {
-            advise_start_by_number(vmid);
+            advise_start_by_number(*vmid);
             has_refused = true;
         }
     }
+    if outcomes.iter().any(|(_, close_reason)| close_reason.waits_for_person()) {
+        say("", &Advice::StartGuestsLeftToYou.text());
+        return Ok(Exit::Deadline);
+    }
     Ok(if exit == Exit::Ready && has_refused { Exit::Refused } else { exit })
+}
+
+/// Lets the command outlive its terminal, and has Ctrl-C say what becomes of the guests.
+fn handle_signals(root: &Root) {
+    syscalls::ignore_hangup();
+    let root = root.clone();
+    shutdown::on_signal(move || {
+        if !IS_SERVING.load(Ordering::SeqCst) && service_runs(&root) {
+            return say("", &format!("interrupted; the service still starts the guests: `{LOG}`"));
+        }
+        say("", "interrupted; the guests that are still waiting will not be started");
+        say("", &Advice::StartGuestsLeftToYou.text());
+        shutdown::await_work(HAND_BACK);
+    });
+}
+
+/// Says for how long the guests may be held up before they are left to the person again.
+fn announce_allowed_delays(root: &Root, request: &PersonRequest) {
+    let (settings, _) = load_readable_settings(root);
+    let mut by_delay: BTreeMap<Duration, Vec<u32>> = BTreeMap::new();
+    for &vmid in &request.vmids {
+        let by_settings = settings.for_guest(vmid, [""; 0]).leave_to_person_after;
+        by_delay.entry(request.time.allowed_delay(by_settings)).or_default().push(vmid);
+    }
+    for (delay, vmids) in &by_delay {
+        let (time, guests) = (delay_in_words(*delay), listed(vmids));
+        say(
+            "",
+            &format!("these guests are left to you if they are still held up in {time}: {guests}"),
+        );
+    }
+    if by_delay.keys().any(|delay| *delay > LEAST_ALLOWED_DELAY) {
+        say("", &Advice::TurnStartOffBeforeReplacing.text());
+    }
 }
 
 fn answer_without_start(root: &Root, has_refused: bool) -> Result<Exit> {
@@ -109,9 +163,9 @@ fn advise_start_by_number(vmid: u32) {
     say("", &Advice::StartRefusedGuest { vmid: vmid.to_string() }.text());
 }
 
-fn confirm_request(files: &NodeFiles, request: &PersonRequest, yes: bool) -> Result<()> {
+fn confirm_request(files: &NodeFiles, vmids: &[u32], yes: bool) -> Result<()> {
     confirm_start(yes, || {
-        let guests = request.vmids.iter().filter_map(|it| session::guest(&files.root, *it).ok());
+        let guests = vmids.iter().filter_map(|it| session::guest(&files.root, *it).ok());
         let names: String = guests.map(|guest| format!("  {}\n", title(&guest))).collect();
         format!("These guests will be started, each as soon as Ceph serves its disks:\n{names}")
     })
@@ -125,17 +179,21 @@ fn serve_or_follow(
     limits: ServiceLimits,
 ) -> Result<Exit> {
     let root = &world.files.root;
-    let end = since_boot() + limits.whole_run;
-    if service_runs(root) {
-        say("", &format!("the service starts these guests, even if you end this command: `{LOG}`"));
+    if !service_runs(root)
+        && let Some(lock) = ServiceLock::take(root)?
+    {
+        return serve(world, lock, Some(request), limits);
     }
+    write_request(root, request)?;
+    say("", &format!("the service starts these guests, even if you end this command: `{LOG}`"));
+    let end = request.time.end;
     while since_boot() < end {
         // Each try to take the lock waits for two seconds.
         if let Some(lock) = ServiceLock::take(root)?
             && read_ledger(root)?.outcomes(request).is_none()
         {
             let whole_run = end.saturating_sub(since_boot());
-            return serve(world, lock, Starter::Person, ServiceLimits { whole_run, ..limits });
+            return serve(world, lock, Some(request), ServiceLimits { whole_run, ..limits });
         }
         if let Some(outcomes) = read_ledger(root)?.outcomes(request) {
             return Ok(tell_outcomes(&outcomes));
@@ -158,18 +216,24 @@ fn tell_outcomes(outcomes: &[(u32, CloseReason)]) -> Exit {
     exit
 }
 
-/// Does the service's work until no guest waits any more.
+/// Does the service's work until no guest waits any more. A person's command brings its `request`.
 fn serve(
     world: &RealWorld,
     _lock: ServiceLock,
-    starter: Starter,
+    request: Option<&PersonRequest>,
     limits: ServiceLimits,
 ) -> Result<Exit> {
     let root = &world.files.root;
     world.files.task_logs().keep_boot()?;
-    let service = Service::open(world, limits.watcher_grace, starter)?;
-    if starter == Starter::Boot {
-        await_quorum(root);
+    IS_SERVING.store(true, Ordering::SeqCst);
+    let service = Service::open(world, limits.watcher_grace, request)?;
+    if request.is_none() {
+        let watch_terminals = || {
+            if let Err(error) = look_for_input(world) {
+                world.report(FlowEvent::Error(&error));
+            }
+        };
+        FreshQuorum::wait(root, watch_terminals).settle(root);
         name_unchecked_guests(root);
     }
     if let Err(error) = history::read_runs(root).and_then(|runs| ha_hand_back::finish(root, &runs))

@@ -58,7 +58,7 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     let names_several = options.guests.named.len() > 1;
     let mut begun = since_boot();
     if options.wait_quorum && !(vmids.is_empty() && idle.is_empty()) {
-        let quorum = FreshQuorum::wait(root);
+        let quorum = FreshQuorum::wait(root, || ());
         begun = since_boot();
         let skipped;
         (vmids, skipped) = await_guests(root, options, quorum, &vmids, &mut idle)?;

@@ -3,7 +3,7 @@
 //! | file | written by | content |
 //! |---|---|---|
 //! | `put-off,VMID` | the hook | that the guest has to wait, and in which episode |
-//! | `late-start-request.json` | `start --all --onboot` | the guests that a person has asked for |
+//! | `late-start-request.json` | `start --all --onboot` | what a person asks of a running service |
 //! | `late-start-ledger.json` | the service | each guest's state, and what people have done |
 //! | `late-start` | | the service's lock |
 

@@ -3,7 +3,7 @@
 use crate::facts::boot::{GuestFacts, HaState, TaskFacts};
 use crate::flow::deferred_starts::ledger::{HookNote, Ledger, PersonRequest};
 use crate::flow::deferred_starts::node_reading::{NodeReading, apply_settings};
-use crate::flow::world::{BootStatus, MountScan, NodeReader};
+use crate::flow::world::{BootStatus, MountScan, NodeReader, StartOutlook};
 use crate::journal::deferred_starts::{read_ledger, read_notes, read_request, service_runs};
 use crate::read::deferred_starts::{read_guests, read_mounts, silent_vms};
 use crate::read::pve::task_log::Tasks;
@@ -50,9 +50,20 @@ impl NodeFiles {
         Some(NodeReading::read_with_qemus(self).ok()?.status(self.service_runs()))
     }
 
-    /// Whether the deferred-start service is going to start this guest.
-    pub fn starts_later(&self, vmid: u32) -> bool {
-        self.service_runs() && self.boot_status().is_some_and(|it| it.waiting.contains_key(&vmid))
+    /// Returns what the service can promise this guest, if the guest is waiting for it.
+    pub fn start_outlook(&self, vmid: u32) -> Option<StartOutlook> {
+        if !self.service_runs() {
+            return None;
+        }
+        self.boot_status()?.outlooks.get(&vmid).copied()
+    }
+
+    /// Returns the status if one of these guests may be waiting. Reading it takes long on a large
+    /// node.
+    pub fn boot_status_for(&self, vmids: &[u32]) -> Option<BootStatus> {
+        let ledger = self.ledger().ok()?;
+        let is_known = vmids.iter().any(|vmid| ledger.may_wait_for_person(*vmid));
+        if is_known || self.service_runs() { self.boot_status() } else { None }
     }
 }
 

@@ -1,9 +1,10 @@
 //! The [`World`] implementation that runs deferred starts on a real node.
 
-use crate::base::reading::error_text;
+use crate::base::reading::{Failure, error_text};
 use crate::change::terminals::write_to_terminal;
 use crate::change::{deferred_starts, ha_hand_back, session};
-use crate::facts::activity::Activity;
+use crate::diagnose::start_verdict::Verdict;
+use crate::facts::activity::{Activity, Terminal};
 use crate::facts::boot::Units;
 use crate::facts::outage::Outage;
 use crate::facts::survey::Survey;
@@ -17,18 +18,19 @@ use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::read::deferred_starts::{read_activity, read_units};
 use crate::read::pve::node::{all_guests, node_name};
-use crate::read::terminals::read_terminals;
+use crate::read::terminals::{read_logins, read_terminals};
 use crate::report::deferred_starts::{
     OwnScripts, closed_line, doubt_line, doubt_mail, finished_mail, given_up_mail,
-    left_to_person_mail, left_to_person_notice, line, waiting_mail, why_not_started,
+    left_to_person_mail, left_to_person_notice, line, request_line, waiting_mail, why_not_started,
 };
 use crate::report::layout::listed;
 use crate::settings::policy::Policy;
 use crate::sys::pmxcfs::read_without_outage;
 use crate::sys::retry::until_ok;
 use crate::sys::root::Root;
+use crate::sys::shutdown;
 use crate::sys::time::since_boot;
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,11 +41,14 @@ pub struct RealWorld {
     say: fn(&str),
     /// Suppresses repeats, because the service may hit the same error every second.
     last_error: RefCell<String>,
+    /// The guests whose disks the last check has not found ready, each with the reason.
+    unready: RefCell<BTreeMap<u32, String>>,
 }
 
 impl RealWorld {
     pub fn new(root: &Root, say: fn(&str)) -> Self {
-        Self { files: NodeFiles::new(root), say, last_error: RefCell::default() }
+        let (last_error, unready) = Default::default();
+        Self { files: NodeFiles::new(root), say, last_error, unready }
     }
 
     /// Returns what a mail needs to know about the guests' own hookscripts, as far as that can be
@@ -59,23 +64,15 @@ impl RealWorld {
         }
     }
 
-    /// Logs the guests that no longer wait, and tells people about those that need them.
+    /// Logs the guests that no longer wait, and mails root about those that it has given up.
     fn report_closed(&self, closed: &[(u32, CloseReason)], status: &BootStatus) {
         let root = &self.files.root;
         let mut given_up = Vec::new();
-        let mut is_any_left_to_person = false;
         for (vmid, close_reason) in closed {
             (self.say)(&closed_line(*vmid, close_reason));
-            if let CloseReason::LeftToPerson(_) = close_reason {
-                is_any_left_to_person = true;
-            } else if close_reason.needs_attention() {
+            if close_reason.needs_attention() && !close_reason.waits_for_person() {
                 given_up.push((*vmid, close_reason));
             }
-        }
-        if is_any_left_to_person {
-            self.tell_terminals(status);
-            let scripts = self.own_scripts(status);
-            mail_root(root, |node, to| left_to_person_mail(node, to, status, &scripts));
         }
         if !given_up.is_empty() {
             let scripts = self.own_scripts(status);
@@ -87,7 +84,7 @@ impl RealWorld {
     fn tell_terminals(&self, status: &BootStatus) {
         let root = &self.files.root;
         let notice = left_to_person_notice(&node_name(root).unwrap_or_default(), status);
-        for name in read_terminals(root).unwrap_or_default() {
+        for name in read_logins(root).unwrap_or_default().into_keys() {
             if let Err(error) = write_to_terminal(root, &name, &notice) {
                 log::warn!("the notice did not reach the terminal {name}: {error}");
             }
@@ -118,9 +115,15 @@ impl World for RealWorld {
         read_activity(&self.files.root)
     }
 
+    fn terminals(&self) -> Result<Vec<Terminal>, Failure> {
+        read_terminals(&self.files.root)
+    }
+
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         // A failed check must not keep a guest down. The start itself will show what is wrong.
         let mut disks: BTreeMap<_, _> = vmids.iter().map(|it| (*it, DiskState::Ready)).collect();
+        let mut unready = self.unready.borrow_mut();
+        *unready = vmids.iter().map(|it| (*it, "they could not be checked".to_owned())).collect();
         if vmids.is_empty() {
             return Ok(disks);
         }
@@ -131,7 +134,14 @@ impl World for RealWorld {
         });
         match checked {
             Ok(reports) => {
-                disks.extend(reports?.iter().map(|it| (it.survey.guest.vmid, disk_state(it))));
+                for report in reports? {
+                    let vmid = report.survey.guest.vmid;
+                    disks.insert(vmid, disk_state(&report));
+                    match why_unready(&report) {
+                        Some(why) => unready.insert(vmid, why),
+                        None => unready.remove(&vmid),
+                    };
+                }
             }
             Err(error) => self.report(FlowEvent::Error(&error)),
         }
@@ -143,6 +153,8 @@ impl World for RealWorld {
     }
 
     fn write_ledger(&self, ledger: &Ledger) -> Result<()> {
+        // Ctrl-C may wait for a hand-back to HA. No round gets past this to ask for another start.
+        ensure!(!shutdown::has_begun(), "the command is ending");
         write_ledger(&self.files.root, ledger)
     }
 
@@ -180,16 +192,23 @@ impl World for RealWorld {
                 mail_root(root, |node, to| waiting_mail(node, to, status, &scripts));
             }
             FlowEvent::Starting(vmids) => {
-                say(&format!("the disks are ready: asking Proxmox VE to start {}", listed(vmids)));
+                let request = format!("asking Proxmox VE to start {}", listed(vmids));
+                say(&request_line(&request, vmids, &self.unready.borrow()));
             }
             FlowEvent::HandingBack(vmid) => {
-                say(&format!("the disks are ready: guest {vmid} is handed back to HA"));
+                let request = format!("guest {vmid} is handed back to HA");
+                say(&request_line(&request, &[vmid], &self.unready.borrow()));
             }
             FlowEvent::TryFailed(vmid, error) => say(&format!(
                 "guest {vmid} did not start, and will be tried again: {}",
                 error.unwrap_or("Proxmox VE made no attempt")
             )),
             FlowEvent::Closed(closed, status) => self.report_closed(closed, status),
+            FlowEvent::LeftToPerson(status) => {
+                self.tell_terminals(status);
+                let scripts = self.own_scripts(status);
+                mail_root(root, |node, to| left_to_person_mail(node, to, status, &scripts));
+            }
             FlowEvent::InDoubt(doubts) => {
                 doubts.iter().for_each(|(vmid, failure)| say(&doubt_line(*vmid, failure)));
             }
@@ -200,7 +219,7 @@ impl World for RealWorld {
                 let summary = crate::report::deferred_starts::summary(status, since_boot());
                 say(&summary);
                 if was_mailed {
-                    mail_root(root, |node, to| finished_mail(node, to, &summary));
+                    mail_root(root, |node, to| finished_mail(node, to, status, &summary));
                 }
             }
             FlowEvent::Error(error) => {
@@ -240,6 +259,16 @@ pub fn disk_state(report: &GuestReport) -> DiskState {
     }
 }
 
+/// Returns the fault or the failed reading that keeps a guest's disks from being called ready.
+fn why_unready(report: &GuestReport) -> Option<String> {
+    let start_verdict = report.start_verdict();
+    if start_verdict.verdict() <= Verdict::Repairable {
+        return None;
+    }
+    let finding = start_verdict.reasons_and_failures().next()?;
+    Some(format!("{} ({})", finding.summary, finding.short_detail()))
+}
+
 /// Returns the storages that the reasons against a start are about.
 pub fn late_storages(report: &GuestReport) -> BTreeSet<String> {
     let mut storages = BTreeSet::new();
@@ -255,8 +284,20 @@ pub fn late_storages(report: &GuestReport) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::own_process::in_own_process;
     use crate::testing::tree;
     use std::time::Instant;
+
+    #[test]
+    fn no_round_gets_as_far_as_a_start_after_ctrl_c() {
+        in_own_process(|_| {
+            let (_directory, root) = tree::<&str>(&[]);
+            let world = RealWorld::new(&root, |_| ());
+            world.write_ledger(&Ledger::default()).unwrap();
+            shutdown::begin();
+            assert!(world.write_ledger(&Ledger::default()).is_err());
+        });
+    }
 
     /// The service would take the wait for a late Ceph, and repeat starts that have failed anyway.
     #[test]

@@ -99,6 +99,7 @@ pub fn read_guests(
             starts_unattended: should_run(&guest),
             should_run: should_run(&guest),
             may_be_deferred: true,
+            leave_to_person_after: None,
             ha: managed.contains_key(&vmid).then(|| match is_ha_armed {
                 false => HaState::Frozen,
                 true if ha::is_in_error_state(root, file.kind, vmid) => HaState::GaveUp,

@@ -6,7 +6,7 @@ use crate::diagnose::finding::Finding;
 use crate::facts::pve::config_types::Kind;
 use crate::flow::deferred_starts::attendance::PersonSign;
 use crate::flow::deferred_starts::ledger::{CloseReason, DiskState};
-use crate::flow::world::BootStatus;
+use crate::flow::world::{BootStatus, StartOutlook};
 use crate::rbd::findings::{Advice, Code};
 use crate::report::layout::{first_clause, listed};
 use crate::report::mail;
@@ -15,9 +15,6 @@ use std::time::Duration;
 
 /// The command that shows the service's log.
 pub const LOG: &str = "journalctl -u rbd-preflight-late-start";
-/// The condition in each promise of a later start.
-pub const UNLESS_ATTENDED: &str =
-    "unless that takes more than five minutes and somebody has stepped in";
 
 /// The guests that have their own hookscript.
 #[derive(Default)]
@@ -52,11 +49,42 @@ pub fn reason(finding: &Finding) -> String {
     }
 }
 
+/// Returns an allowed delay without rounding it.
+pub fn delay_in_words(delay: Duration) -> String {
+    match delay.as_secs() {
+        300 => "five minutes".to_owned(),
+        3600 => "an hour".to_owned(),
+        seconds if seconds.is_multiple_of(3600) => format!("{} hours", seconds / 3600),
+        seconds if seconds.is_multiple_of(60) => format!("{} minutes", seconds / 60),
+        seconds => format!("{seconds} seconds"),
+    }
+}
+
+/// The condition in each promise of a later start.
+pub fn unless_attended(allowed_delay: Duration) -> String {
+    let time = delay_in_words(allowed_delay);
+    format!("unless that takes more than {time} and somebody has stepped in")
+}
+
 /// The notice for a user who checks or tries to start a guest whose start is deferred.
-pub fn starts_later() -> String {
-    format!(
-        "the guest will be started automatically as soon as its disks are ready, {UNLESS_ATTENDED}"
-    )
+pub fn starts_later(outlook: StartOutlook) -> String {
+    match outlook {
+        StartOutlook::Unattended(delay) | StartOutlook::Attended(delay) => format!(
+            "the guest will be started automatically as soon as its disks are ready, {}",
+            unless_attended(delay)
+        ),
+        StartOutlook::LastTry => {
+            "the guest is left to you unless the start that is under way succeeds".to_owned()
+        }
+    }
+}
+
+/// Returns what `check` says about a guest that waits, for the service or for a person.
+pub fn guest_lines(status: &BootStatus, vmid: u32) -> Vec<String> {
+    if let Some(outlook) = status.outlooks.get(&vmid) {
+        return vec![format!("Its start at boot was deferred: {}", starts_later(*outlook))];
+    }
+    left_to_person_lines(status.left_to_person().filter(|(other, _)| *other == vmid))
 }
 
 /// Returns why a guest will not be started, as a clause to follow a colon.
@@ -85,7 +113,9 @@ pub fn why_not_started(close_reason: &CloseReason) -> String {
         CloseReason::Rival(other) => {
             format!("guest {other} has one of its PCI devices, and might be shut down for it")
         }
-        CloseReason::LeftToPerson(sign) => format!("it {}", why_left_to_person("was", sign)),
+        CloseReason::LeftToPerson { .. } | CloseReason::CommandEnded => {
+            format!("it was {}", why_left_to_person(close_reason))
+        }
         CloseReason::InUse => "another client keeps one of its disks open".to_owned(),
         CloseReason::Failed(Some(error)) => format!("its start keeps failing: {error}"),
         CloseReason::Failed(None) => "Proxmox VE was asked to start it, and did not".to_owned(),
@@ -93,47 +123,37 @@ pub fn why_not_started(close_reason: &CloseReason) -> String {
     })
 }
 
-fn why_left_to_person(verb: &str, sign: &PersonSign) -> String {
+/// Returns why a guest waits for a person, in words that follow "it was" or "they were".
+fn why_left_to_person(close_reason: &CloseReason) -> String {
+    let CloseReason::LeftToPerson { sign, after } = close_reason else {
+        return "still waiting when `start --all --onboot` ended".to_owned();
+    };
     let sign = match sign {
-        PersonSign::Terminal(name) => format!("the terminal {name} was open on this node"),
+        PersonSign::Terminal(name) => {
+            format!("a key was pressed in the terminal {name} on this node")
+        }
         PersonSign::WebTask { user, node } => {
             format!("{user} began a task on {node} through the web interface")
         }
         PersonSign::NewGuest(vmid) => format!("guest {vmid} is new"),
         PersonSign::NewDrive { vmid, key } => format!("guest {vmid} has a new drive, {key}"),
+        PersonSign::Command => "`start --all --onboot` was run on this node".to_owned(),
     };
-    plain(&format!(
-        "{verb} held up for more than five minutes, and somebody has stepped in: {sign}"
-    ))
+    let time = delay_in_words(*after);
+    plain(&format!("held up for more than {time}, and somebody has stepped in: {sign}"))
 }
 
-/// Returns the guests that wait for a person, by the sign of that person.
-fn guests_left_to_person(status: &BootStatus) -> BTreeMap<&PersonSign, Vec<u32>> {
-    let mut guests: BTreeMap<_, Vec<u32>> = BTreeMap::new();
-    for (vmid, why) in &status.down {
-        if let Some(CloseReason::LeftToPerson(sign)) = why {
-            guests.entry(sign).or_default().push(*vmid);
-        }
+/// Says that these guests wait for a person, why, and how to start them. Empty if there are none.
+fn left_to_person_lines<'a>(guests: impl Iterator<Item = (u32, &'a CloseReason)>) -> Vec<String> {
+    let mut by_reason: BTreeMap<String, Vec<u32>> = BTreeMap::new();
+    for (vmid, close_reason) in guests {
+        by_reason.entry(why_left_to_person(close_reason)).or_default().push(vmid);
     }
-    guests
-}
-
-/// Says which guests wait for a person, why, and how to start them. Empty if there are none.
-fn left_to_person_lines(status: &BootStatus) -> Vec<String> {
     let mut lines = Vec::new();
-    for (sign, vmids) in guests_left_to_person(status) {
+    for (why, vmids) in by_reason {
         lines.push(match vmids[..] {
-            [vmid] => {
-                format!(
-                    "Guest {vmid} now waits for a person. It {}",
-                    why_left_to_person("was", sign)
-                )
-            }
-            _ => format!(
-                "Guests {} now wait for a person. They {}",
-                listed(vmids),
-                why_left_to_person("were", sign)
-            ),
+            [vmid] => format!("Guest {vmid} now waits for a person. It was {why}"),
+            _ => format!("Guests {} now wait for a person. They were {why}", listed(vmids)),
         });
     }
     if !lines.is_empty() {
@@ -142,10 +162,40 @@ fn left_to_person_lines(status: &BootStatus) -> Vec<String> {
     lines
 }
 
+/// Says what is going to become of the waiting guests.
+fn outlook_lines(status: &BootStatus) -> Vec<String> {
+    let mut by_outlook: BTreeMap<StartOutlook, Vec<u32>> = BTreeMap::new();
+    for (vmid, outlook) in &status.outlooks {
+        by_outlook.entry(*outlook).or_default().push(*vmid);
+    }
+    let mut lines = Vec::new();
+    for (outlook, vmids) in by_outlook {
+        let guests = listed(vmids);
+        lines.push(match outlook {
+            StartOutlook::Unattended(delay) => format!(
+                "These guests will be started automatically as soon as their disks are ready: \
+                    {guests}. But a guest that is held up for more than {} is left to you if \
+                    somebody steps in: types in a terminal on this node, begins a task in the web \
+                    interface, or adds a guest or a drive",
+                delay_in_words(delay)
+            ),
+            StartOutlook::Attended(delay) => format!(
+                "These guests are still waiting: {guests}. Somebody has stepped in, so each is \
+                    left to you once it has been held up for {}",
+                delay_in_words(delay)
+            ),
+            StartOutlook::LastTry => format!(
+                "These guests are left to you unless the start that is under way succeeds: {guests}"
+            ),
+        });
+    }
+    lines
+}
+
 /// The notice for each open terminal.
 pub fn left_to_person_notice(node: &str, status: &BootStatus) -> String {
-    let lines = left_to_person_lines(status).into_iter();
-    let text: String = lines.map(|line| mail::wrapped("", &format!("{line}."))).collect();
+    let lines = [left_to_person_lines(status.left_to_person()), outlook_lines(status)].concat();
+    let text: String = lines.iter().map(|line| mail::wrapped("", &format!("{line}."))).collect();
     format!("\nMessage from rbd-preflight on {}:\n{text}\n", plain(node))
 }
 
@@ -155,20 +205,46 @@ pub fn left_to_person_mail(
     status: &BootStatus,
     scripts: &OwnScripts,
 ) -> String {
-    let vmids = Vec::from_iter(guests_left_to_person(status).into_values().flatten());
-    let subject = match vmids[..] {
-        [vmid] => format!("guest {vmid} waits for you"),
-        _ => format!("{} guests wait for you", vmids.len()),
-    };
-    let body = format!(
-        "{}. A start that Proxmox VE or HA is still trying goes on.{}",
-        left_to_person_lines(status).join(". "),
-        scripts.name_unrun(vmids)
-    );
-    mail::short(node, to, &subject, &body, LOG)
+    let mut sentences = status_lines(status);
+    sentences.push("A start that Proxmox VE or HA is still trying goes on".to_owned());
+    sentences.extend(outlook_lines(status));
+    let unrun = scripts.name_unrun(status.left_to_person().map(|(vmid, _)| vmid));
+    let body = as_paragraph(&sentences) + &unrun;
+    mail::short(node, to, &outcome_subject(status), &body, LOG)
 }
 
-/// Says that a guest whose disks are ready still waits.
+/// Returns a subject that has the worst that is known about the node's guests.
+fn outcome_subject(status: &BootStatus) -> String {
+    let left = Vec::from_iter(status.left_to_person().map(|(vmid, _)| vmid));
+    match (&left[..], status.wanted - status.running) {
+        ([], 0) => "no guest is waiting for Ceph any more".to_owned(),
+        ([], 1) => "1 guest is not running".to_owned(),
+        ([], down) => format!("{down} guests are not running"),
+        ([vmid], _) => format!("guest {vmid} waits for you"),
+        _ => format!("{} guests wait for you", left.len()),
+    }
+}
+
+fn as_paragraph(lines: &[String]) -> String {
+    let mut sentences = lines.to_vec();
+    for first_letter in sentences.iter_mut().filter_map(|sentence| sentence.get_mut(..1)) {
+        first_letter.make_ascii_uppercase();
+    }
+    sentences.join(". ") + "."
+}
+
+/// Says what the service asks for. `unready` has the reason of each guest that no longer waits for
+/// Ceph although the check has not found its disks ready.
+pub fn request_line(request: &str, vmids: &[u32], unready: &BTreeMap<u32, String>) -> String {
+    match unready.iter().find(|(vmid, _)| vmids.contains(vmid)) {
+        Some((vmid, why)) => plain(&format!(
+            "{request}, although the disks of guest {vmid} are not known to be ready: {why}"
+        )),
+        None => format!("the disks are ready: {request}"),
+    }
+}
+
+/// Says that a guest whose start is due still waits.
 pub fn doubt_line(vmid: u32, failure: &Failure) -> String {
     plain(&format!(
         "guest {vmid} waits until it is known that nothing has taken its place: {failure}"
@@ -179,9 +255,9 @@ pub fn doubt_mail(node: &str, to: &str, doubts: &BTreeMap<u32, Failure>) -> Stri
     let mut body = String::new();
     for (vmid, failure) in doubts {
         let advice = Advice::StartRefusedGuest { vmid: vmid.to_string() }.text();
-        body += &format!("Ceph is back, but {}. {advice}. ", doubt_line(*vmid, failure));
+        body += &format!("The start is due, but {}. {advice}. ", doubt_line(*vmid, failure));
     }
-    mail::short(node, to, "guests wait although their disks are ready", body.trim_end(), LOG)
+    mail::short(node, to, "guests wait because this node cannot be checked", body.trim_end(), LOG)
 }
 
 /// Describes the outcome for a guest that is no longer waiting.
@@ -238,12 +314,13 @@ pub fn status_lines(status: &BootStatus) -> Vec<String> {
     }
     let mut lines = vec![line(status)];
     for (vmid, why) in &status.down {
-        match why {
-            None | Some(CloseReason::LeftToPerson(_)) => {}
-            Some(why) => lines.push(closed_line(*vmid, why)),
+        if let Some(why) = why
+            && !why.waits_for_person()
+        {
+            lines.push(closed_line(*vmid, why));
         }
     }
-    let left_to_person = left_to_person_lines(status);
+    let left_to_person = left_to_person_lines(status.left_to_person());
     if left_to_person.is_empty() && !status.down.is_empty() {
         lines.push(Advice::StartGuestsThatAreDown.text());
     }
@@ -273,24 +350,16 @@ pub fn waiting_mail(node: &str, to: &str, status: &BootStatus, scripts: &OwnScri
     };
     let is_ceph_away = status.waiting.values().any(DiskState::is_away);
     let subject = subject + if is_ceph_away { " for Ceph" } else { " to be started" };
-    let line = line(status);
-    let guests = listed(status.waiting.keys());
-    let mut body = format!(
-        "{line}. These guests will be started automatically as soon as their disks are ready: \
-            {guests}."
-    );
-    if status.is_any_unattended {
-        body += " That holds only until somebody steps in: opens a terminal on this node, begins a \
-            task in the web interface, or adds a guest or a drive. Then they wait for \
-            `rbd-preflight start --all --onboot`.";
-    }
-    body += &scripts.name_unrun(status.waiting.keys().copied());
+    let sentences = [vec![line(status)], outlook_lines(status)].concat();
+    let body = as_paragraph(&sentences) + &scripts.name_unrun(status.waiting.keys().copied());
     mail::short(node, to, &subject, &body, LOG)
 }
 
-/// The follow-up mail, sent once no guest is waiting any more.
-pub fn finished_mail(node: &str, to: &str, summary: &str) -> String {
-    mail::short(node, to, "no guest is waiting for Ceph any more", &format!("{summary}."), LOG)
+/// The last mail, sent when the service ends.
+pub fn finished_mail(node: &str, to: &str, status: &BootStatus, summary: &str) -> String {
+    let mut sentences = vec![summary.to_owned()];
+    sentences.extend(status_lines(status).into_iter().skip(1));
+    mail::short(node, to, &outcome_subject(status), &as_paragraph(&sentences), LOG)
 }
 
 /// The mail about guests that the service has given up on.
@@ -360,6 +429,37 @@ mod tests {
         ];
         assert_eq!(status_lines(&status)[..2], expected);
         assert!(status_lines(&status)[2].contains("`rbd-preflight start --all --onboot`"));
+    }
+
+    #[test]
+    fn the_last_mail_is_good_news_only_if_all_guests_run() {
+        for (running, down, subject) in [
+            (3, None, "no guest is waiting for Ceph any more"),
+            (2, None, "1 guest is not running"),
+            (1, Some(CloseReason::TimedOut), "2 guests are not running"),
+            (2, Some(CloseReason::CommandEnded), "guest 101 waits for you"),
+        ] {
+            let down = BTreeMap::from_iter(down.map(|why| (101, Some(why))));
+            let status = BootStatus { wanted: 3, running, down, ..BootStatus::default() };
+            let mail = finished_mail("pve1", "root", &status, "summary");
+            assert!(mail.contains(&format!("Subject: pve1: {subject}\n")), "{mail}");
+        }
+    }
+
+    #[test]
+    fn the_first_mail_promises_a_start_only_while_nobody_has_stepped_in() {
+        let time = Duration::from_secs(330);
+        for (outlook, words) in [
+            (StartOutlook::Unattended(time), "held up for more than 330 seconds"),
+            (StartOutlook::Attended(time), "left to you once it has been held up for 330 seconds"),
+            (StartOutlook::LastTry, "left to you unless the start that is under way succeeds"),
+        ] {
+            let status = BootStatus { outlooks: [(101, outlook)].into(), ..BootStatus::default() };
+            let mail = waiting_mail("pve1", "root", &status, &OwnScripts::default());
+            let mail = mail.replace('\n', " ");
+            assert!(mail.contains(words), "{mail}");
+            assert_eq!(mail.contains("will be started"), outlook == StartOutlook::Unattended(time));
+        }
     }
 
     #[test]

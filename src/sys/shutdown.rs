@@ -95,7 +95,7 @@ pub fn claim() {
 
 /// Registers `clean_up` to run before a signal terminates the process. Only the first call has an
 /// effect. An ignored signal stays ignored.
-pub fn on_signal(clean_up: fn()) {
+pub fn on_signal(clean_up: impl FnOnce() + Send + 'static) {
     static HEARD: OnceLock<()> = OnceLock::new();
     HEARD.get_or_init(|| {
         let fatal = [SIGTERM, SIGINT, SIGHUP].into_iter();

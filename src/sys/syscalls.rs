@@ -56,6 +56,12 @@ pub fn is_ignored(signal: c_int) -> bool {
     }
 }
 
+/// Lets this process outlive its terminal, as `nohup` does.
+pub fn ignore_hangup() {
+    // SAFETY: all arguments are integers.
+    unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
+}
+
 /// Terminates the process with a signal, as if no handler had been installed.
 pub fn die_of(signal: c_int) -> ! {
     // SAFETY: all arguments are integers.

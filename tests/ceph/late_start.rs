@@ -4,8 +4,10 @@
 //! timing.
 
 mod attended;
+mod command;
 mod etc_pve;
 mod last_look;
+mod login;
 mod own_script;
 mod taken_place;
 
@@ -701,7 +703,7 @@ fn root_is_told_when_guests_wait_and_again_when_they_run() {
     std::thread::sleep(Duration::from_mins(5).saturating_sub(since_boot()));
     boot.defer(&[vmid]);
     boot.wait_for("the first mail", |boot| boot.mails().contains("pve1: 1 guest waits for Ceph"));
-    assert!(boot.mails().contains("That holds only until somebody steps in"), "{}", boot.mails());
+    assert!(boot.mails().contains("is left to you if somebody steps in"), "{}", boot.mails());
     assert!(boot.log("qmstart").contains("and somebody has stepped in"), "{}", boot.log("qmstart"));
     boot.recover(&[vmid]);
     boot.await_end();

@@ -747,6 +747,13 @@ pub const PROOFS: &[(&str, Proof)] = &[
         Test("ceph/late_start/attended", "a_terminal_leaves_a_late_guest_to_its_user"),
     ),
     (
+        "TurnStartOffBeforeReplacing",
+        Test(
+            "ceph/late_start/command",
+            "a_longer_deadline_comes_with_advice_that_keeps_a_replaced_guest_down",
+        ),
+    ),
+    (
         "StartRefusedGuest",
         Test("ceph/late_start/taken_place", "a_guest_stays_down_whose_disk_is_mounted_on_the_host"),
     ),

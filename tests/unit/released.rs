@@ -5,6 +5,7 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use rbd_preflight::commands::cli::Cli;
 use rbd_preflight::journal::Journal;
+use rbd_preflight::journal::deferred_starts::{read_ledger, read_notes, read_request};
 use rbd_preflight::journal::runs::runs;
 use rbd_preflight::rbd::findings::guard::STILL_ADVISED;
 use rbd_preflight::read::settings::load_settings;
@@ -167,6 +168,32 @@ fn every_run_in_a_journal_is_understood() {
         release.assert_holds("json/history.json", &["history", "--json"]);
         let text = release.prints(&["history"]);
         assert!(!text.contains("unknown to this version"), "{text}");
+    }
+}
+
+/// The package may be upgraded while guests wait for Ceph.
+#[test]
+fn every_ledger_opens_whole_with_its_notes_and_its_request() {
+    let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/ledgers");
+    for release in ["0.3.7", "0.3.8", "0.4.0"] {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let run = root.path("/run/rbd-preflight");
+        std::fs::create_dir_all(&run).unwrap();
+        let mut stored = serde_json::Map::new();
+        for file in formats.join(release).read_dir().unwrap().map(Result::unwrap) {
+            std::fs::copy(file.path(), run.join(file.file_name())).unwrap();
+            let content = serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap();
+            stored.insert(file.file_name().into_string().unwrap(), content);
+        }
+        let opened = serde_json::json!({
+            "late-start-ledger.json": read_ledger(&root).unwrap(),
+            "late-start-request.json": read_request(&root).unwrap(),
+            "put-off,101": { "note": read_notes(&root).unwrap()[&101] },
+        });
+        let mut lost = Vec::new();
+        compare(release, &stored.into(), &opened, &mut lost);
+        assert_eq!(lost, [""; 0]);
     }
 }
 

@@ -18,15 +18,16 @@ use crate::flow::deferred_starts::hook::{
 use crate::flow::deferred_starts::ledger::DiskState;
 use crate::flow::repair::RepairRun;
 use crate::flow::world::{Clock, RunEvent};
-use crate::journal::deferred_starts::UNIT;
+use crate::journal::deferred_starts::{UNIT, read_ledger};
 use crate::node::guest::RealGuest;
 use crate::node::world::{RealWorld, disk_state, late_storages};
 use crate::plan::assessment::GuestReport;
 use crate::read::krbd::dead_client;
 use crate::read::pve::load::load;
 use crate::read::pve::start_trigger::starter;
+use crate::read::settings::load_readable_settings;
 use crate::report::deferred_starts::{
-    UNLESS_ATTENDED, script_has_not_run, starts_later, why_not_started,
+    script_has_not_run, starts_later, unless_attended, why_not_started,
 };
 use crate::report::text;
 use crate::settings::Mode;
@@ -76,16 +77,21 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
         HookAnswer::ByDisks(report) => {
             let elapsed = world.now() - begun;
             let exit = allow_or_refuse(session, &report?, &printed.borrow(), elapsed, ending);
-            if exit != Exit::Ready && starter == Starter::Person && world.files.starts_later(vmid) {
-                say(&starts_later());
+            if exit != Exit::Ready
+                && starter == Starter::Person
+                && let Some(outlook) = world.files.start_outlook(vmid)
+            {
+                say(&starts_later(outlook));
             }
             return Ok(exit);
         }
-        HookAnswer::Deferred(why) => deferral(&why),
+        HookAnswer::Deferred(why) => deferral(&session.root, vmid, &why),
         HookAnswer::CalledOff(close_reason) => {
             format!("not started: {}", why_not_started(&close_reason))
         }
-        HookAnswer::ServiceStopped => format!("not started: {UNIT} was stopped"),
+        HookAnswer::ServiceStopped => {
+            format!("not started: {UNIT} was stopped, or `start --all --onboot` has ended")
+        }
     };
     log::info!("guest {vmid}: {refusal}");
     let exit = ending.refuse(Exit::Stopped);
@@ -100,7 +106,7 @@ pub fn defer_unrun_script(root: &Root, vmid: u32, ending: &Ending) -> Option<Exi
         return None;
     }
     let (guest, _) = load(root, vmid).ok()?;
-    let refusal = deferral(&defer_before_script(&RealWorld::new(root, say), vmid)?);
+    let refusal = deferral(root, vmid, &defer_before_script(&RealWorld::new(root, say), vmid)?);
     log::info!("guest {vmid}: {refusal}");
     let exit = ending.refuse(Exit::Stopped);
     say(&script_has_not_run(vmid, guest.kind));
@@ -108,10 +114,12 @@ pub fn defer_unrun_script(root: &Root, vmid: u32, ending: &Ending) -> Option<Exi
     Some(exit)
 }
 
-fn deferral(why: &str) -> String {
+fn deferral(root: &Root, vmid: u32, why: &str) -> String {
+    let by_settings = load_readable_settings(root).0.for_guest(vmid, [""; 0]).leave_to_person_after;
+    let request_time = read_ledger(root).unwrap_or_default().request_time(vmid);
     format!(
-        "start deferred: {why}; {UNIT} starts the guest as soon as its disks are ready, \
-            {UNLESS_ATTENDED}"
+        "start deferred: {why}; {UNIT} starts the guest as soon as its disks are ready, {}",
+        unless_attended(request_time.allowed_delay(by_settings))
     )
 }
 

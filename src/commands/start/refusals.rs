@@ -147,8 +147,8 @@ pub fn refuse_with_findings(
     for hint in hints(session, report) {
         errln!("\n{}", hanging("", &hint, width));
     }
-    if NodeFiles::new(&session.root).starts_later(session.guest.vmid) {
-        errln!("\n{}", hanging("", &starts_later(), width));
+    if let Some(outlook) = NodeFiles::new(&session.root).start_outlook(session.guest.vmid) {
+        errln!("\n{}", hanging("", &starts_later(outlook), width));
     }
     Ok(exit)
 }

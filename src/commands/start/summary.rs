@@ -87,8 +87,10 @@ pub fn print_summary(pve: &RealStart, tries: &[Try], end: TriesEnd) {
     for line in describe_outcome(pve, outcome, tries.len(), end) {
         say("", &line);
     }
-    if end != TriesEnd::Running && NodeFiles::new(&session.root).starts_later(session.guest.vmid) {
-        say("", &format!("{}: {}", text::title(&session.guest), starts_later()));
+    if end != TriesEnd::Running
+        && let Some(outlook) = NodeFiles::new(&session.root).start_outlook(session.guest.vmid)
+    {
+        say("", &format!("{}: {}", text::title(&session.guest), starts_later(outlook)));
     }
 }
 

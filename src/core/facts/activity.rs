@@ -10,12 +10,33 @@ use std::time::Duration;
 /// One look at the node and its cluster.
 #[derive(Debug, Clone)]
 pub struct Activity {
-    /// The terminals of the people who are logged in to this node, by their names below /dev.
-    pub terminals: Reading<Vec<String>>,
+    pub terminals: Reading<Vec<Terminal>>,
     /// The latest tasks that were begun through the web interface of any node.
     pub web_tasks: Reading<Vec<WebTask>>,
     /// All guests of the cluster.
     pub guests: Reading<BTreeMap<u32, Reading<GuestOutline>>>,
+}
+
+/// A terminal that belongs to a login to this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Terminal {
+    /// Its name below /dev.
+    pub name: String,
+    pub times: TerminalTimes,
+    /// [`TerminalTimes::accessed`] as a time since the boot. That is wrong if the clock has been
+    /// stepped since.
+    pub last_input: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TerminalTimes {
+    /// When its oldest process started.
+    pub login: Duration,
+    /// When its device was created or given to the user (ctime), since 1970.
+    pub changed: Duration,
+    /// When a program last read input from it (atime), since 1970. The kernel moves that in steps
+    /// of 8 s (`tty_update_time`).
+    pub accessed: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,9 +82,10 @@ impl GuestOutline {
         if drive.volume.as_ref().is_some_and(|volume| earlier.has_volume(volume)) {
             return true;
         }
-        // Proxmox VE names a volume when it creates it, and when a migration copies it.
-        let has_migrated = self.node != earlier.node;
+        // Proxmox VE names a volume when it creates it, and when a migration copies it. Scripts
+        // correct the path of a container's device, because a USB device's changes with each boot.
+        let may_be_renamed = self.node != earlier.node || drive.key.starts_with("dev");
         let mut in_same_slot = earlier.drives.iter().filter(|old| old.key == drive.key);
-        in_same_slot.any(|old| old.volume.is_none() || has_migrated)
+        in_same_slot.any(|old| old.volume.is_none() || may_be_renamed)
     }
 }

@@ -86,6 +86,8 @@ pub struct GuestFacts {
     pub should_run: bool,
     /// Whether `late_start` is more than 0 for it, and its mode lets the tool act.
     pub may_be_deferred: bool,
+    /// That setting, unless its config could not be read.
+    pub leave_to_person_after: Option<Duration>,
     /// `None` if HA does not manage it.
     pub ha: Option<HaState>,
     pub lock: Option<ConfigLock>,

@@ -4,7 +4,7 @@
 
 use crate::base::reading::Failure;
 use crate::diagnose::finding::Finding;
-use crate::facts::activity::Activity;
+use crate::facts::activity::{Activity, Terminal};
 use crate::facts::boot::{GuestFacts, TaskFacts, Units};
 use crate::facts::claims::DeviceMount;
 use crate::facts::run_id::RunId;
@@ -55,6 +55,8 @@ pub trait World: Clock {
     fn node(&self) -> &impl NodeReader;
     fn units(&self) -> Result<Units>;
     fn activity(&self) -> Activity;
+    /// The part of [`Self::activity`] that needs no quorum.
+    fn terminals(&self) -> Result<Vec<Terminal>, Failure>;
     /// Asks Ceph, and gives it `check_deadline` to answer. This is the slow call. It fails only if
     /// /etc/pve is away, and does not wait for its return: a slow call means a slow Ceph.
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>>;
@@ -245,8 +247,27 @@ pub struct BootStatus {
     pub silent: BTreeSet<u32>,
     /// Those of them whose own hookscript has not run yet.
     pub unrun_scripts: BTreeSet<u32>,
-    /// Whether any guest waits that no person has asked for.
-    pub is_any_unattended: bool,
+    /// What may be promised to each waiting guest.
+    pub outlooks: BTreeMap<u32, StartOutlook>,
+}
+
+impl BootStatus {
+    /// Returns the guests that wait for a person, each with the reason.
+    pub fn left_to_person(&self) -> impl Iterator<Item = (u32, &CloseReason)> {
+        let reasons = self.down.iter().filter_map(|(vmid, why)| Some((*vmid, why.as_ref()?)));
+        reasons.filter(|(_, why)| why.waits_for_person())
+    }
+}
+
+/// Under which condition the service is going to start a waiting guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StartOutlook {
+    /// Unless the guest is held up for longer than this, and somebody steps in.
+    Unattended(Duration),
+    /// Unless it is held up for longer than this. Somebody has stepped in already.
+    Attended(Duration),
+    /// Both have happened, so only a start that is under way can still succeed.
+    LastTry,
 }
 
 /// Events of deferred starts that are reported to the administrator.
@@ -262,13 +283,15 @@ pub enum FlowEvent<'a> {
     HandingBack(u32),
     /// A try has failed, and there will be another.
     TryFailed(u32, Option<&'a str>),
-    /// Root gets a mail about those that need attention.
+    /// Root gets a mail about those that need attention, unless they wait for a person.
     Closed(&'a [(u32, CloseReason)], &'a BootStatus),
+    /// Root and the open terminals are told of all guests that wait for a person.
+    LeftToPerson(&'a BootStatus),
     /// These guests are ready, but something that could forbid their start cannot be read.
     InDoubt(&'a BTreeMap<u32, Failure>),
     /// That has lasted for so long that root gets a mail.
     InDoubtForLong(&'a BTreeMap<u32, Failure>),
-    /// No guest waits any more. The flag says whether root was told that they did.
+    /// No guest waits any more. The flag says whether root is owed a last mail.
     Finished(&'a BootStatus, bool),
     Error(&'a anyhow::Error),
 }

@@ -40,6 +40,9 @@ pub const CLUSTER_FILE: &str = "/etc/pve/rbd-preflight.yaml";
 pub const NODE_FILE: &str = "/etc/rbd-preflight/config.yaml";
 /// The size limit for a settings file, in bytes (the same as that of pmxcfs).
 pub const LARGEST_FILE: usize = 1 << 20;
+/// The default and the minimum of `leave_to_person_after`. Many of Proxmox VE's own starts wait as
+/// long for Ceph, so a guest that is only this late may start without the tool too.
+pub const LEAST_ALLOWED_DELAY: Duration = Duration::from_mins(5);
 
 /// What the tool may do for a guest or a storage's disks, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,6 +131,8 @@ pub struct GuestSettings {
     pub watcher_grace_of_ha: Duration,
     /// How long after boot a deferred start may still happen; zero disables deferred starts.
     pub late_start: Duration,
+    /// A guest that is held up for longer than this is left to a person who has stepped in.
+    pub leave_to_person_after: Duration,
     /// Whether the hook maps krbd disks, in parallel and with retries.
     pub map: bool,
     /// The keys of the disks that several guests write to on purpose.
@@ -209,7 +214,7 @@ struct GuestKeys {
 /// A duration setting: its name, its allowed range in seconds, and an accessor for its field.
 type Time = (&'static str, RangeInclusive<u64>, fn(&mut GuestSettings) -> &mut Duration);
 
-pub static TIMES: [Time; 7] = [
+pub static TIMES: [Time; 8] = [
     ("deadline", 1..=3600, |resolved| &mut resolved.deadline),
     ("check_deadline", 1..=3600, |resolved| &mut resolved.check_deadline),
     ("command_timeout", 1..=3600, |resolved| &mut resolved.command_timeout),
@@ -217,6 +222,9 @@ pub static TIMES: [Time; 7] = [
     ("rebuild_deadline", 0..=3600, |resolved| &mut resolved.rebuild_deadline),
     ("watcher_grace", 0..=600, |resolved| &mut resolved.watcher_grace),
     ("late_start", 0..=604_800, |resolved| &mut resolved.late_start),
+    ("leave_to_person_after", LEAST_ALLOWED_DELAY.as_secs()..=31_536_000, |resolved| {
+        &mut resolved.leave_to_person_after
+    }),
 ];
 
 /// The disk-level keys of a section. A storage's section may contain only these.
@@ -508,6 +516,7 @@ impl Default for GuestSettings {
             watcher_grace: Duration::from_secs(40),
             watcher_grace_of_ha: Duration::from_secs(70),
             late_start: Duration::from_hours(24),
+            leave_to_person_after: LEAST_ALLOWED_DELAY,
             map: true,
             shared_disks: Vec::new(),
             readers: Vec::new(),

@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 /// The top-level keys. A guest's section may contain all but the last two.
-const KEYS: [&str; 17] = [
+const KEYS: [&str; 18] = [
     "mode",
     "on_error",
     "deadline",
@@ -28,6 +28,7 @@ const KEYS: [&str; 17] = [
     "rebuild_deadline",
     "watcher_grace",
     "late_start",
+    "leave_to_person_after",
     "map",
     "features",
     "change",

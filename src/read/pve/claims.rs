@@ -238,6 +238,10 @@ mod tests {
         }
         let with_device = format!("{CT}dev0: /dev/sdb,mode=0660\n");
         assert_eq!(new_key(Kind::Lxc, CT, "n1", &with_device).as_deref(), Some("dev0"));
+        assert_eq!(
+            new_key(Kind::Lxc, &with_device, "n1", &with_device.replace("sdb", "sdc")),
+            None
+        );
         let pending = format!("{CT}[pve:pending]\nmp0: a:8,mp=/data\n");
         let applied = format!("{CT}mp0: a:vm-100-disk-1,mp=/data\n");
         assert_eq!(new_key(Kind::Lxc, &pending, "n1", &applied), None);

@@ -3,15 +3,23 @@
 use super::{Boot, given_up};
 use crate::common::node::{new_vmid, program};
 use serde_json::{Value, json};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-const LEDGER: &str = "/run/rbd-preflight/late-start-ledger.json";
+pub const LEDGER: &str = "/run/rbd-preflight/late-start-ledger.json";
 const CLUSTER_LOG: &str = "/etc/pve/.clusterlog";
-const TERMINAL: &str = "/dev/pts/7";
-const COMMAND: &str = "`rbd-preflight start --all --onboot` starts it";
+pub const COMMAND: &str =
+    "When Ceph is back, run `rbd-preflight start --all --onboot` on each node";
 
-fn in_one_line(text: &str) -> String {
+pub fn in_one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Returns for how long a waiting guest has been held up.
+pub fn delay_of(ledger: &mut Value, vmid: u32) -> &mut Value {
+    let waiting = &mut ledger["entries"][vmid.to_string()]["state"]["Waiting"];
+    assert!(waiting.is_object(), "guest {vmid} does not wait");
+    &mut waiting["delay"]
 }
 
 impl Boot {
@@ -38,29 +46,34 @@ impl Boot {
     pub(super) fn pass_five_minutes(&mut self, guests: &[u32]) {
         self.edit_ledger(|ledger| {
             for vmid in guests {
-                let waiting = &mut ledger["entries"][vmid.to_string()]["state"]["Waiting"];
-                assert!(waiting.is_object(), "guest {vmid} does not wait");
-                waiting["delay"] = json!({ "ShortUntil": { "secs": 0, "nanos": 0 } });
+                *delay_of(ledger, *vmid) = json!({ "ShortUntil": { "secs": 0, "nanos": 0 } });
             }
         });
     }
 
-    /// Adds the shell of `ssh -t`.
-    pub(super) fn log_in(&self) {
-        self.node.write("/proc/70/stat", "70 (bash) S 1 70 70 34823 70 0\n");
-        self.node.write("/proc/70/loginuid", "0");
-        self.node.write(TERMINAL, "");
+    /// Moves the clock for these waiting guests.
+    fn pass_minutes(&mut self, minutes: u64, guests: &[u32]) {
+        self.edit_ledger(|ledger| {
+            for vmid in guests {
+                let end = &mut delay_of(ledger, *vmid)["ShortUntil"]["secs"];
+                *end = end.as_u64().unwrap().saturating_sub(60 * minutes).into();
+            }
+        });
     }
 
     /// Writes a cluster log with these tags, users and messages, which are so many seconds old.
+    /// Like pmxcfs, it escapes no backslash.
     fn write_cluster_log(&self, entries: &[(u64, &str, &str, &str)]) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-        let entry = |(age, tag, user, message): &(u64, &str, &str, &str)| {
-            json!({ "uid": 1, "time": now - age, "pri": 6, "tag": tag, "pid": 9, "node": "pve2",
-                "user": user, "msg": message })
+        let line = |(age, tag, user, message): &(u64, &str, &str, &str)| {
+            let time = now - age;
+            format!(
+                "{{\"uid\": 1, \"time\": {time}, \"pri\": 6, \"tag\": \"{tag}\", \"pid\": 9, \
+                    \"node\": \"pve2\", \"user\": \"{user}\", \"msg\": \"{message}\"}}"
+            )
         };
-        let entries = Vec::from_iter(entries.iter().map(entry));
-        self.node.write(CLUSTER_LOG, &json!({ "data": entries }).to_string());
+        let lines = Vec::from_iter(entries.iter().map(line)).join(",\n");
+        self.node.write(CLUSTER_LOG, &format!("{{\n\"data\": [\n{lines}\n]\n}}\n"));
     }
 
     /// Runs the mail's command while Ceph is away, resumes Ceph, and returns the command's output.
@@ -90,18 +103,55 @@ impl Boot {
             "Guest {vmid} now waits for a person. It was held up for more than five minutes, and \
                 somebody has stepped in: {sign}"
         );
-        for text in [self.mails(), in_one_line(&self.check_all())] {
+        let check = self.run(&program(), &["check", &vmid.to_string()]).stdout;
+        for text in [self.mails(), in_one_line(&self.check_all()), in_one_line(&check)] {
             assert!(text.contains(&line) && text.contains(COMMAND), "{line}\n{text}");
         }
     }
 
+    pub(super) fn enable_service(&self) {
+        let unit = "/etc/systemd/system/multi-user.target.wants/rbd-preflight-late-start.service";
+        self.node.write(unit, "");
+    }
+
+    /// Lets HA make a start that times out, and returns whether its hook has called the service.
+    pub(super) fn try_of_ha_calls_service(&self, vmid: u32) -> bool {
+        let calls = || self.read("/fakes.log").matches("systemctl start --no-block").count();
+        let before = calls();
+        self.node.write(&format!("/fakes.fail/{vmid}"), "1\nstart failed: got timeout\n");
+        let mut start = self.command("qm", &["start", &vmid.to_string()]);
+        assert!(!start.env("FAKE_HA", "1").output().unwrap().status.success());
+        calls() > before
+    }
+
+    /// Lets HA give the guest up in a later outage, and starts the service, as the hook has asked.
+    fn call_service_by_ha(&mut self, vmid: u32) {
+        self.enable_service();
+        self.node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n\n"));
+        self.node.write(&format!("/fakes.fail/{vmid}"), "1\nstart failed: got timeout\n");
+        self.run("ha-manager", &["set", &format!("vm:{vmid}"), "--state", "started"]);
+        self.wait_for("HA to give up", |boot| {
+            boot.run("ha-manager", &["status"]).stdout.contains("error")
+        });
+        assert!(self.read("/fakes.log").contains("systemctl start --no-block"));
+        self.begin(self.service(), "/service.log");
+        self.children.rotate_right(1);
+        self.wait_for("the service to notice", Boot::is_awaited);
+    }
+
+    /// Returns the subjects of root's mails.
+    pub(super) fn subjects(&self) -> Vec<String> {
+        let mails = self.read("/mails");
+        mails.lines().filter_map(|it| it.strip_prefix("Subject: pve1: ")).map(Into::into).collect()
+    }
+
     /// Boots without Ceph, and returns a waiting VM that has the node's disk /dev/sdb too.
-    fn with_waiting_guest() -> (Self, u32) {
+    pub(super) fn with_waiting_guest() -> (Self, u32) {
         let mut boot = Self::with_short_checks();
         let vmid = boot.guest("order=1,up=0");
         boot.add_line(vmid, &format!("scsi1: {}", boot.plug_in("sdb")));
         boot.node.vm(7001, "name: spare\n");
-        boot.node.write("/etc/pve/nodes/pve2/lxc/7002.conf", "hostname: spare\n");
+        boot.node.write("/etc/pve/nodes/pve2/lxc/7002.conf", "dev1: /dev/ttyUSB0\n");
         boot.miss_ceph(&[vmid], &[]);
         (boot, vmid)
     }
@@ -111,14 +161,178 @@ impl Boot {
 #[test]
 fn a_terminal_leaves_a_late_guest_to_its_user() {
     let (mut boot, vmid) = Boot::with_waiting_guest();
-    boot.log_in();
-    boot.assert_left_to_person(vmid, "the terminal pts/7 was open on this node");
-    let notice = boot.read(TERMINAL);
-    assert!(notice.starts_with("\r\nMessage from rbd-preflight on pve1:\r\nGuest "), "{notice}");
-    assert!(in_one_line(&notice).contains(COMMAND), "{notice}");
+    let (idle, login) = (boot.log_in(), boot.step_in());
+    boot.assert_left_to_person(
+        vmid,
+        &format!("a key was pressed in the terminal {}", login.terminal),
+    );
+    for screen in [idle.screen(), login.screen()] {
+        assert!(screen.contains("\nMessage from rbd-preflight on pve1:\r"), "{screen}");
+        assert!(in_one_line(&screen).contains(COMMAND), "{screen}");
+    }
 
     boot.node.lab.pause("all");
     boot.start_all_and_recover(&[vmid]);
+}
+
+/// That is how tmux from a crontab looks, a console that logs itself in, or a play of Ansible.
+#[test]
+fn terminals_in_which_nobody_types_keep_no_guest_down() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    let (idle, busy) = (boot.log_in(), boot.log_in());
+    // The answer to a program's question about the terminal, and a program that keeps printing.
+    idle.press("# \x1b[?1;2c\n");
+    busy.press("while sleep 1; do date; done\n");
+    busy.grow_old();
+    boot.await_rounds(1);
+    drop(idle);
+    let next = boot.log_in();
+    next.press("true\n");
+    next.grow_old();
+    boot.pass_five_minutes(&[vmid]);
+    boot.await_rounds(2);
+    boot.recover(&[vmid]);
+}
+
+/// A container's console stays under dtach when its window is closed.
+#[test]
+fn a_terminal_that_was_used_before_a_later_outage_keeps_no_guest_down() {
+    let mut boot = Boot::with_short_checks();
+    boot.node.append("/etc/rbd-preflight/config.yaml", "deadline: 6\n");
+    boot.begin_service();
+    boot.begin_starts();
+    boot.await_end();
+    let vmid = boot.guest("order=1,up=0");
+    let _console = boot.step_in();
+    boot.node.lab.pause("all");
+    boot.call_service_by_ha(vmid);
+    boot.pass_five_minutes(&[vmid]);
+    boot.await_rounds(1);
+    boot.recover(&[vmid]);
+}
+
+#[test]
+fn input_counts_although_its_terminal_is_closed_before_the_node_has_quorum() {
+    let mut boot = Boot::with_short_checks();
+    let vmid = boot.guest("order=1,up=0");
+    let local = boot.node.path("/etc/pve/local");
+    let target = std::fs::read_link(&local).unwrap();
+    std::fs::remove_file(&local).unwrap();
+    std::fs::create_dir(&local).unwrap();
+    std::fs::set_permissions(&local, std::fs::Permissions::from_mode(0o555)).unwrap();
+    boot.node.lab.pause("all");
+    boot.begin_service();
+    let login = boot.step_in();
+    boot.wait_for("the service to look", |boot| boot.read(LEDGER).contains("\"Terminal\""));
+    drop(login);
+    std::fs::remove_dir(&local).unwrap();
+    symlink(target, &local).unwrap();
+    boot.begin_starts();
+    boot.wait_for("the service to notice", Boot::is_awaited);
+    boot.assert_left_to_person(vmid, "a key was pressed in the terminal");
+}
+
+#[test]
+fn the_notice_neither_controls_a_terminal_nor_waits_for_a_paused_one() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    let (paused, open) = (boot.log_in(), boot.log_in());
+    paused.press("\x13");
+    boot.write_cluster_log(&[(0, "pvedaemon", "a\x1b[2Jb@pve", "starting task UPID:pve2:1:x")]);
+    boot.pass_five_minutes(&[vmid]);
+    boot.await_end();
+    assert_eq!(boot.subjects(), [format!("guest {vmid} waits for you")]);
+    let screen = open.screen();
+    assert!(screen.contains("b@pve") && !screen.contains('\x1b'), "{screen:?}");
+    assert!(!paused.screen().contains("Message from"));
+}
+
+#[test]
+fn a_corrected_path_of_a_containers_device_keeps_no_guest_down() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    boot.node.write("/etc/pve/nodes/pve2/lxc/7002.conf", "dev1: /dev/ttyUSB1\n");
+    boot.pass_five_minutes(&[vmid]);
+    boot.await_rounds(1);
+    boot.recover(&[vmid]);
+}
+
+#[test]
+fn notes_that_end_in_a_backslash_keep_no_guest_down() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    boot.write_cluster_log(&[
+        (0, "qm", "root@pam", r"update VM 7001: -description C:\"),
+        (0, "pvedaemon", "root@pam", r"update VM 7001: -description \u4e2d\u6587\"),
+    ]);
+    boot.pass_five_minutes(&[vmid]);
+    boot.await_rounds(1);
+    assert!(!boot.said().contains(CLUSTER_LOG), "{}", boot.said());
+    boot.recover(&[vmid]);
+}
+
+/// The guests' five minutes end one after the other, as their turns came.
+#[test]
+fn the_person_gets_one_mail_at_once_and_one_at_the_end() {
+    let mut boot = Boot::with_short_checks();
+    let guests = ["order=1,up=0", "order=2,up=0", "order=3,up=0"].map(|it| boot.guest(it));
+    boot.miss_ceph(&guests, &[]);
+    let login = boot.step_in();
+    boot.await_rounds(1);
+    for vmid in guests {
+        boot.edit_ledger(|ledger| {
+            let long_ago = json!({ "secs": 0, "nanos": 0 });
+            *delay_of(ledger, vmid) = json!({ "ShortUntil": long_ago });
+            ledger["waiting_since"] = long_ago;
+        });
+        boot.wait_for("the guest to be left", |boot| {
+            boot.said().contains(&format!("guest {vmid} stays down"))
+        });
+    }
+    boot.await_end();
+    let (subjects, mails) = (boot.subjects(), boot.mails());
+    let first = format!("guest {} waits for you", guests[0]);
+    assert_eq!(subjects, [first.as_str(), "3 guests wait for you"], "{mails}");
+    assert!(!mails.contains("will be started automatically"), "{mails}");
+    assert_eq!(login.screen().matches("Message from").count(), 2);
+}
+
+#[test]
+fn a_guest_with_a_longer_time_comes_back_although_somebody_has_stepped_in() {
+    let mut boot = Boot::with_short_checks();
+    let [usual, patient, late] = [(); 3].map(|()| boot.guest("order=1,up=0"));
+    let settings = format!(
+        "guests:\n  {patient}: {{leave_to_person_after: 10m}}\n  \
+            {late}: {{leave_to_person_after: 6m}}\n"
+    );
+    boot.node.append("/etc/rbd-preflight/config.yaml", &settings);
+    boot.miss_ceph(&[usual, patient, late], &[]);
+    assert!(boot.log("qmstart").contains("unless that takes more than 10 minutes and somebody"));
+    let _login = boot.step_in();
+    boot.pass_minutes(7, &[usual, patient, late]);
+    boot.wait_for("the mail", |boot| boot.mails().contains(COMMAND));
+    boot.recover(&[patient]);
+    boot.await_end();
+    let mails = boot.mails();
+    assert!(mails.contains("held up for more than 6 minutes"), "{mails}");
+    assert!(mails.contains("once it has been held up for 10 minutes"), "{mails}");
+    assert_eq!(boot.subjects().last().unwrap(), "2 guests wait for you");
+}
+
+#[test]
+fn a_sign_outlasts_the_service_for_a_guest_that_ha_moves_here() {
+    let (mut boot, vmid) = Boot::with_waiting_guest();
+    boot.node.append("/etc/rbd-preflight/config.yaml", "deadline: 6\n");
+    boot.node.vm(7003, "name: restored\n");
+    boot.pass_five_minutes(&[vmid]);
+    boot.await_end();
+
+    boot.node.lab.resume("all");
+    let original = boot.guest("order=1,up=0");
+    boot.node.lab.pause("all");
+    boot.call_service_by_ha(original);
+    boot.pass_five_minutes(&[original]);
+    boot.node.lab.resume("all");
+    boot.await_end();
+    let line = format!("guest {original} stays down: it was held up for more than five minutes");
+    assert!(boot.said().contains(&line) && !boot.runs(original), "{}", boot.said());
 }
 
 #[test]
@@ -157,10 +371,10 @@ fn a_guest_stays_down_whose_backup_was_restored_under_a_new_vmid() {
 #[test]
 fn a_watched_boot_brings_its_guests_back_in_the_first_five_minutes() {
     let (boot, vmid) = Boot::with_waiting_guest();
-    boot.log_in();
+    let login = boot.step_in();
     boot.await_rounds(2);
     boot.recover(&[vmid]);
-    assert_eq!((boot.mails(), boot.read(TERMINAL)), Default::default());
+    assert!(boot.mails().is_empty() && !login.screen().contains("Message from"));
 }
 
 #[test]
@@ -215,7 +429,7 @@ fn the_command_takes_all_guests_over_beside_the_service() {
     let mut boot = Boot::with_short_checks();
     let (first, second) = (boot.guest("order=1,up=0"), boot.guest_with_script("order=2,up=0", ""));
     boot.miss_ceph(&[first, second], &[]);
-    boot.log_in();
+    let _login = boot.step_in();
     boot.pass_five_minutes(&[first]);
     boot.wait_for("the mail", |boot| boot.mails().contains(COMMAND));
     let said = boot.start_all_and_recover(&[first, second]);
@@ -227,12 +441,11 @@ fn the_command_takes_all_guests_over_beside_the_service() {
 fn a_guest_of_ha_is_not_handed_back_until_the_person_asks() {
     let mut boot = Boot::with_short_checks();
     boot.node.append("/etc/rbd-preflight/config.yaml", "deadline: 6\n");
-    let unit = "/etc/systemd/system/multi-user.target.wants/rbd-preflight-late-start.service";
-    boot.node.write(unit, "");
+    boot.enable_service();
     let vmid = boot.guest("order=1,up=0");
-    boot.node.write(&format!("/fakes.fail/{vmid}"), "2\nstart failed: got timeout\n");
+    boot.node.write(&format!("/fakes.fail/{vmid}"), "1\nstart failed: got timeout\n");
     given_up(&mut boot, "vm", vmid);
-    boot.log_in();
+    let _login = boot.step_in();
     boot.pass_five_minutes(&[vmid]);
     boot.await_end();
 
@@ -240,9 +453,7 @@ fn a_guest_of_ha_is_not_handed_back_until_the_person_asks() {
     let status = "/etc/pve/ha/manager_status";
     let gave_up = boot.read(status);
     boot.node.write(status, &gave_up.replace("error", "started"));
-    let mut try_of_ha = boot.command("qm", &["start", &vmid.to_string()]);
-    assert!(!try_of_ha.env("FAKE_HA", "1").output().unwrap().status.success());
-    assert!(!boot.read("/fakes.log").contains("systemctl start --no-block"));
+    assert!(!boot.try_of_ha_calls_service(vmid));
     assert!(in_one_line(&boot.check_all()).contains("now waits for a person"));
 
     let command = boot.command(&program(), &["start", "--all", "--onboot", "--yes"]);
@@ -255,19 +466,19 @@ fn a_guest_of_ha_is_not_handed_back_until_the_person_asks() {
 
 /// The package is upgraded while the guest waits.
 #[test]
-fn a_ledger_of_the_last_release_gets_its_record_when_it_is_opened() {
+fn a_ledger_of_an_earlier_release_gets_its_record_when_it_is_opened() {
     let (mut boot, vmid) = Boot::with_waiting_guest();
     let zero = json!({ "secs": 0, "nanos": 0 });
     let entry = |state| json!({ "episode": zero, "by_person": false, "state": state });
     let waiting = json!({ "disks": { "Away": "" }, "since": zero, "asked": null, "failures": 0 });
-    let closed = json!({ "closure": { "Rival": 7002 }, "is_reported": true });
+    let closed = json!({ "closure": { "SharesDisk": 7002 }, "is_reported": true });
     let old = json!({
         "entries": {
             vmid.to_string(): entry(json!({ "Waiting": waiting })),
             "7001": entry(json!({ "Closed": closed })),
         },
         "is_open": true, "is_past_boot": false, "is_start_all_over": true, "asked": null,
-        "bulk_starts": [], "waiting_since": null, "is_mailed": false, "earlier_mounts": {},
+        "bulk_starts": [], "waiting_since": null, "is_mailed": false,
     });
     boot.edit_ledger(|ledger| *ledger = old);
     boot.await_rounds(1);

@@ -193,7 +193,7 @@ fn a_script_is_not_run_while_earlier_guests_wait_for_its_cluster() {
             as does `qm start {stopped_short}`"
     );
     assert!(boot.log("qmstart").contains(&advice), "{}", boot.log("qmstart"));
-    boot.log_in();
+    let _login = boot.step_in();
     boot.pass_five_minutes(&[stopped_short]);
     boot.wait_for("the mail", |boot| boot.mails().contains(&advice));
 

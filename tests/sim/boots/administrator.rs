@@ -8,7 +8,7 @@ use super::scenario::{Event, SPARE};
 use super::systemd::{await_quorum, kill_service, run_service, start_service};
 use crate::chance::seconds;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
-use rbd_preflight::flow::deferred_starts::ledger::PersonRequest;
+use rbd_preflight::flow::deferred_starts::ledger::{PersonRequest, RequestTime};
 use rbd_preflight::flow::deferred_starts::node_reading::NodeReading;
 
 pub fn act(p: &Process, event: Event) {
@@ -87,6 +87,16 @@ pub fn act(p: &Process, event: Event) {
         Event::Backup(vmid) => back_up(p, vmid),
         Event::StopSomeTask => stop_some_task(p),
         Event::StartAllOnboot => start_all_onboot(p),
+        Event::TakePlaceAfterCommand(vmid, later) => {
+            p.spawn(("command", 0), start_all_onboot);
+            p.pause(later);
+            p.machine().guest(vmid).history.replace_if_asked_for(p.time());
+        }
+        Event::StopService if p.machine().is_service_by_hand => {
+            if kill_service(p) {
+                p.machine().record_killed_command(now);
+            }
+        }
         Event::StopService => {
             // Before its first write, a service cannot be told from one that never ran.
             let has_begun = p.machine().ledger.is_open;
@@ -210,12 +220,16 @@ fn start_all_onboot(p: &Process) {
     let Ok(node) = NodeReading::read_with_qemus(p) else { return };
     let startable = node.startable(p, at).into_iter();
     let vmids: Vec<u32> = startable.filter(|it| it.1.is_none()).map(|it| it.0).collect();
-    if vmids.is_empty() || p.machine().request.as_ref().is_some_and(|later| later.at > at) {
+    if vmids.is_empty() || p.machine().last_request.is_some_and(|(later, _)| later > at) {
         return;
     }
-    let request = PersonRequest { at, vmids };
-    p.machine().request = Some(request.clone());
-    p.machine().record_person_episode(&request.vmids, at);
+    let end = p.time() + p.machine().scenario.settings.late_start;
+    let time = RequestTime { begin: p.time(), end, has_deadline: false };
+    let request = PersonRequest { at, vmids, time };
+    if p.machine().service.is_some() {
+        p.machine().request = Some(request.clone());
+    }
+    p.machine().record_person_episode(&request);
     while p.machine().service.is_some() {
         p.pause(seconds(2));
         if p.machine().ledger.outcomes(&request).is_some() {
@@ -228,5 +242,5 @@ fn start_all_onboot(p: &Process) {
         machine.is_service_by_hand = true;
         machine.record_service_by_hand();
     }
-    run_service(p, Starter::Person);
+    run_service(p, Some(&request));
 }

@@ -25,7 +25,8 @@
 //! 10. Once Ceph has held a guest up for five minutes, the service does not ask for its start if
 //!     somebody has taken its place, even in a way that the tool cannot see. It leaves a guest to a
 //!     person only after those five minutes, and only if a person has been at work. A guest that
-//!     has only waited for its turn is not left to one.
+//!     has only waited for its turn is not left to one. `leave_to_person_after` may lengthen that
+//!     time, and `start --all --onboot` begins it anew.
 //!
 //! Besides those in invariant 1, there are these exceptions. [`crate::excuses`] counts them all.
 //!
@@ -52,7 +53,7 @@ use crate::excuses::{self, Excuse};
 use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deferred_starts::hook::HookAnswer;
-use rbd_preflight::flow::deferred_starts::ledger::{CloseReason, DiskState};
+use rbd_preflight::flow::deferred_starts::ledger::{CloseReason, DiskState, PersonRequest};
 use rbd_preflight::flow::deferred_starts::service::ServiceEnd;
 use rbd_preflight::flow::world::FlowEvent;
 use rbd_preflight::settings::GuestSettings;
@@ -67,8 +68,6 @@ const STALLS: Duration = seconds(20);
 const SHORT_OUTAGE: Duration = seconds(15);
 /// A client that keeps a disk open for so many times `watcher_grace` counts as alive.
 const ALIVE_AFTER: u32 = 5;
-/// After this time, a guest that is held up is left to a person who has stepped in.
-const SHORT_DELAY: Duration = seconds(300);
 /// How long the service may take to notice that `late_start` is over.
 const LAST_ROUNDS: Duration = seconds(150);
 
@@ -88,6 +87,8 @@ pub struct Outcome {
     pub down_unattended: u64,
     /// Whether somebody has taken the place of a guest that was then held up for long.
     pub has_replaced_guest: bool,
+    /// The same after `start --all --onboot` was given for that guest.
+    pub has_replaced_guest_of_command: bool,
     /// From when the first deferred guest's disks could be opened, to its start.
     pub delay: Option<Duration>,
 }
@@ -146,7 +147,7 @@ pub struct History {
     was_objected_to: bool,
     /// When somebody began to start a guest with the same graphics card.
     rival_since: Option<Duration>,
-    /// When its first start in this outage began, and whether a person has asked for it since.
+    /// When its first start in this outage began or a person last asked for it, and which it was.
     pub first_start: Option<Duration>,
     is_by_person: bool,
     /// When a bulk start that had it was first aborted.
@@ -235,7 +236,13 @@ impl History {
     }
 
     fn is_left_to_person(&self) -> bool {
-        matches!(self.said, Some(CloseReason::LeftToPerson(_)))
+        self.said.as_ref().is_some_and(CloseReason::waits_for_person)
+    }
+
+    pub fn replace_if_asked_for(&mut self, now: Duration) {
+        if self.is_by_person && !self.has_run {
+            self.replaced_at = Some(now);
+        }
     }
 }
 
@@ -293,13 +300,26 @@ impl Machine {
         self.guest(vmid).history.deferred_at.get_or_insert(now);
     }
 
-    pub fn record_person_episode(&mut self, vmids: &[u32], at: Duration) {
+    pub fn record_person_episode(&mut self, request: &PersonRequest) {
+        let PersonRequest { at, ref vmids, time } = *request;
+        self.last_request = Some((at, time.end));
         for vmid in vmids {
             let Guest { history, has_process, .. } = self.guest(*vmid);
             // A start that has just launched the guest may still have its task.
             let runs = history.has_run && *has_process;
             history.begin_episode(at);
             (history.is_by_person, history.has_run) = (true, runs);
+            history.first_start = Some(time.begin);
+        }
+    }
+
+    /// No start is owed any more, and the command's own guests must not be started.
+    pub fn record_killed_command(&mut self, now: Duration) {
+        for Guest { history, .. } in &mut self.guests {
+            history.was_objected_to = true;
+            if history.is_by_person && !history.has_run && history.said.is_none() {
+                (history.said, history.said_at) = (Some(CloseReason::CommandEnded), now);
+            }
         }
     }
 
@@ -374,10 +394,7 @@ impl Machine {
             self.violation("9: a start is asked for although a disk outside Ceph is taken");
         } else if history.rival_since.is_some_and(|at| at < read) {
             self.violation("9: a start is asked for beside a rival");
-        } else if was_held_up_long
-            && !history.is_by_person
-            && history.replaced_at.is_some_and(|at| at < read)
-        {
+        } else if was_held_up_long && history.replaced_at.is_some_and(|at| at < read) {
             self.violation("10: a late start is asked for although the guest's place is taken");
         }
     }
@@ -389,9 +406,10 @@ impl Machine {
             return false;
         };
         let two_checks = self.scenario.settings.check_deadline * 2;
+        let allowed = self.scenario.settings.leave_to_person_after;
         self.outages(vmid).iter().any(|outage| {
             let end = outage.end.min(now);
-            end > first + SHORT_DELAY + STALLS && end > outage.start.max(first) + two_checks
+            end > first + allowed + STALLS && end > outage.start.max(first) + two_checks
         })
     }
 
@@ -399,7 +417,8 @@ impl Machine {
     fn check_may_leave_to_person(&mut self, vmid: u32, now: Duration) {
         let is_given_a_disk =
             |it: &Guest| it.local_disk_given.or(it.shared_since) > Some(Duration::ZERO);
-        if self.traces.is_empty() && !self.guests.iter().any(is_given_a_disk) {
+        let has_traces = !self.traces.is_empty() || self.last_request.is_some();
+        if !has_traces && !self.guests.iter().any(is_given_a_disk) {
             self.violation("10: a guest is left to a person, but nobody has been at work");
         }
         let Guest { plan, history, has_route, .. } = &self.guests[(vmid - FIRST) as usize];
@@ -408,15 +427,16 @@ impl Machine {
         };
         // A dead client or a hung QEMU can hold the guest up for this long after an outage.
         let aftermath = self.scenario.settings.watcher_grace * 2 + seconds(60);
+        let allowed = self.scenario.settings.leave_to_person_after;
         let has_only_waited =
-            self.outages(vmid).iter().all(|it| it.end + aftermath < first + SHORT_DELAY)
+            self.outages(vmid).iter().all(|it| it.end + aftermath < first + allowed)
                 && *has_route
                 && !plan.by_ha
                 && plan.in_use_until.is_zero()
                 && history.deferred_failures == 0
                 && !history.is_disturbed
                 && self.scenario.no_quorum.start > now;
-        if now < first + SHORT_DELAY {
+        if now < first + allowed {
             self.violation("10: a guest is left to a person before five minutes are over");
         } else if has_only_waited {
             self.violation("10: a guest that only waits for its turn is left to a person");
@@ -458,7 +478,7 @@ impl Machine {
         match event {
             FlowEvent::Closed(closed, _) => {
                 for (vmid, close_reason) in closed {
-                    if let CloseReason::LeftToPerson(_) = close_reason {
+                    if let CloseReason::LeftToPerson { .. } = close_reason {
                         self.check_may_leave_to_person(*vmid, now);
                     }
                     let history = &mut self.guest(*vmid).history;
@@ -499,8 +519,9 @@ impl Machine {
         let GuestSettings { check_deadline, late_start, .. } = self.scenario.settings;
         let gaps = [&self.scenario.no_quorum, &self.scenario.no_etc_pve];
         let quorate = gaps.iter().filter(|gap| gap.start < now).map(|gap| gap.end);
+        let asked_until = self.last_request.map_or(due, |(_, end)| end.max(due));
         if now
-            > quorate.fold(due.max(self.bulk_start_end), Duration::max)
+            > quorate.fold(asked_until.max(self.bulk_start_end), Duration::max)
                 + check_deadline * 2
                 + STALLS
         {
@@ -699,10 +720,11 @@ impl Machine {
     pub fn judge(mut self, without_tool: &Self) -> Outcome {
         for (vmid, alone) in self.vmids().zip(&without_tool.guests) {
             let is_unattended = self.scenario.events.is_empty();
-            let History { has_ever_run, replaced_at, .. } = self.guest(vmid).history;
+            let History { has_ever_run, replaced_at, is_by_person, .. } = self.guest(vmid).history;
             self.outcome.down_unattended += u64::from(is_unattended && !has_ever_run);
-            self.outcome.has_replaced_guest |=
-                replaced_at.is_some() && self.guest(vmid).history.is_left_to_person();
+            let is_replaced = replaced_at.is_some() && self.guest(vmid).history.is_left_to_person();
+            self.outcome.has_replaced_guest |= is_replaced;
+            self.outcome.has_replaced_guest_of_command |= is_replaced && is_by_person;
             let is_pool_dead = self.outages(vmid).iter().any(|outage| outage.end >= NEVER);
             let Guest { plan, history, has_route, .. } = self.guest(vmid);
             let (plan, history, has_route) = (*plan, history.clone(), *has_route);

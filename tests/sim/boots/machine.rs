@@ -46,6 +46,8 @@ pub struct Machine {
     /// When `late_start` is over for the latest service.
     pub service_due: Duration,
     pub is_service_stopped: bool,
+    /// When the last `start --all --onboot` read the node, and when its time is over.
+    pub last_request: Option<(Duration, Duration)>,
     /// When the service for the latest outage had its quorum.
     pub watched_since: Option<Duration>,
     pub outcome: Outcome,
@@ -146,6 +148,7 @@ impl Machine {
             service_kills: 0,
             service_due: Duration::ZERO,
             is_service_stopped: false,
+            last_request: None,
             outcome: Outcome::default(),
         }
     }

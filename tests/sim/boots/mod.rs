@@ -45,6 +45,7 @@ fn no_history_breaks_an_invariant() {
     let mut scheduler = Scheduler::default();
     let (mut guests, mut left_down, mut held_back, mut delays) = (0, 0, 0, Vec::new());
     let (mut failed_by_script, mut left_to_person, mut replaced, mut unattended) = (0, 0, 0, 0);
+    let mut after_command = 0;
     let mut excuses = ExcuseCounts::default();
     let boots = play_all("boots", USUAL_SEEDS, |seed, is_traced| {
         let outcome = play(&mut scheduler, seed, is_traced);
@@ -55,6 +56,7 @@ fn no_history_breaks_an_invariant() {
         failed_by_script += outcome.failed_by_script;
         left_to_person += outcome.left_to_person;
         replaced += u64::from(outcome.has_replaced_guest);
+        after_command += u64::from(outcome.has_replaced_guest_of_command);
         unattended += outcome.down_unattended;
         delays.extend(outcome.delay.map(|delay| delay.as_secs_f32()));
         outcome.violations.into_iter().collect()
@@ -65,15 +67,16 @@ fn no_history_breaks_an_invariant() {
         "Of {guests} guests that only needed Ceph, {held_back} were held back for a shared disk, \
             {failed_by_script} stayed down because of their own script, {left_to_person} were left \
             to a person, and {left_down} stayed down for another reason. In {replaced} boots, a \
-            guest stayed down whose place was taken unseen. Without an administrator, {unattended} \
-            guests never ran. The first deferred guest started {median:.1} s after its disks were \
-            ready (median of {}).",
+            guest stayed down whose place was taken unseen, in {after_command} of them after the \
+            command. Without an administrator, {unattended} guests never ran. The first deferred \
+            guest started {median:.1} s after its disks were ready (median of {}).",
         delays.len()
     );
     // The invariants also hold for a tool that is slow, or a simulation that defers nothing.
     if boots >= 1000 {
         assert!(delays.len() as u64 > boots / 4 && median <= 5.0);
         assert!(replaced > boots / 200, "few places are taken in a long outage: {replaced}");
+        assert!(after_command > boots / 500, "few are taken after the command: {after_command}");
     }
     excuses.assert_usual(boots);
 }

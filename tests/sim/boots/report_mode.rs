@@ -11,7 +11,8 @@ use super::{HORIZON, Process, pve, systemd};
 use crate::scheduler::Scheduler;
 use crate::seeds::play_all;
 use anyhow::Result;
-use rbd_preflight::facts::activity::Activity;
+use rbd_preflight::base::reading::Failure;
+use rbd_preflight::facts::activity::{Activity, Terminal};
 use rbd_preflight::facts::boot::{GuestFacts, Starter, TaskFacts, Units};
 use rbd_preflight::flow::deadlines::WOULD_ACT;
 use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger, PersonRequest};
@@ -48,7 +49,7 @@ fn power_on_with_service(p: &Process) {
     p.spawn(("service", 0), |p| {
         p.machine().holds_service_lock = true;
         let world = InstantNode(p);
-        let service = Service::open(&world, SETTINGS.watcher_grace, Starter::Boot);
+        let service = Service::open(&world, SETTINGS.watcher_grace, None);
         service.expect("/run can be written").run(&world, SETTINGS.late_start);
         p.machine().holds_service_lock = false;
     });
@@ -126,6 +127,10 @@ impl World for InstantNode<'_, '_> {
     fn write_ledger(&self, ledger: &Ledger) -> Result<()> {
         self.0.machine().ledger = ledger.clone();
         Ok(())
+    }
+
+    fn terminals(&self) -> Result<Vec<Terminal>, Failure> {
+        self.activity().terminals.take()
     }
 
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {

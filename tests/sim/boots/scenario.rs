@@ -32,6 +32,8 @@ pub struct Scenario {
     /// While `pve-cluster` restarts, /etc/pve is empty.
     pub no_etc_pve: Range<Duration>,
     pub events: Vec<(Duration, Event)>,
+    /// Whether a program has a terminal in which nobody types, as tmux from a crontab has.
+    pub has_idle_terminal: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -94,6 +96,9 @@ pub enum Event {
     BulkStart(u32),
     StopSomeTask,
     StartAllOnboot,
+    /// Gives that command, and takes the guest's place so much later, leaving no other trace.
+    TakePlaceAfterCommand(u32, Duration),
+    /// Stops the service, or kills the command that does its work.
     StopService,
     Upgrade,
     KillService,
@@ -103,7 +108,7 @@ pub enum Event {
 /// What a person's work leaves for the tool to see.
 #[derive(Debug, Clone, Copy)]
 pub enum Trace {
-    /// A terminal that is open for so long.
+    /// A key in a terminal that stays open for so long.
     Terminal(Duration),
     WebTask,
     NewGuest,
@@ -225,6 +230,7 @@ impl Scenario {
             no_quorum,
             no_etc_pve,
             events,
+            has_idle_terminal: seed.is_multiple_of(3),
         };
         if rng.u32(0..3) == 0 {
             for plan in scenario.guests.iter_mut().filter(|plan| plan.has_hook) {
@@ -252,6 +258,13 @@ impl Scenario {
             let vmid = FIRST + rng.u32(0..scenario.guests.len() as u32);
             let event = pick(rng, &[Event::TakePlaceUnseen(vmid, trace), Event::LookAround(trace)]);
             scenario.events.push((between(rng, 1, 700), event));
+            if rng.bool() {
+                let (at, later) = (between(rng, 1, 700), between(rng, 1, 600));
+                scenario.events.push((at, Event::TakePlaceAfterCommand(vmid, later)));
+            }
+            if rng.u32(0..4) == 0 {
+                scenario.settings.leave_to_person_after = between(rng, 300, 900);
+            }
         }
         scenario
     }

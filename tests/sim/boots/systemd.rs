@@ -4,7 +4,8 @@ use super::Process;
 use super::{administrator, pve};
 use crate::chance::seconds;
 use rbd_preflight::facts::boot::Starter;
-use rbd_preflight::flow::deferred_starts::service::Service;
+use rbd_preflight::flow::deferred_starts::ledger::PersonRequest;
+use rbd_preflight::flow::deferred_starts::service::{Service, look_for_input};
 use rbd_preflight::settings::GuestSettings;
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ pub fn start_service(p: &Process, after: Duration) {
         p.pause(after);
         p.pause_between(20, 500);
         p.machine().holds_service_lock = true;
-        run_service(p, Starter::Boot);
+        run_service(p, None);
     });
     let machine = &mut *p.machine();
     (machine.service, machine.is_service_by_hand) = (Some(pid), false);
@@ -48,15 +49,22 @@ pub fn start_service(p: &Process, after: Duration) {
 }
 
 /// What `commands::deferred_starts` does once it has the service's lock.
-pub fn run_service(p: &Process, starter: Starter) {
+pub fn run_service(p: &Process, request: Option<&PersonRequest>) {
     trace!(p, "begins");
     let GuestSettings { watcher_grace, late_start, .. } = p.machine().scenario.settings;
-    if starter == Starter::Boot && !p.machine().ledger.is_open {
+    let is_restart = {
+        let ledger = &p.machine().ledger;
+        ledger.is_open && ledger.command_seen.is_none()
+    };
+    if request.is_none() && !is_restart {
         p.machine().watched_since = None;
     }
-    let service = Service::open(p, watcher_grace, starter).expect("/run can be written");
+    let service = Service::open(p, watcher_grace, request).expect("/run can be written");
     p.machine().is_service_stopped = false;
-    await_quorum(p);
+    while !p.machine().has_quorum(p.time()) {
+        look_for_input(p).expect("/run can be written");
+        p.pause(seconds(1));
+    }
     if !p.machine().is_service_by_hand {
         p.pause(seconds(3));
     }

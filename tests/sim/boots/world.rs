@@ -4,9 +4,12 @@ use super::Process;
 use super::machine::{Guest, Machine, Task};
 use super::scenario::{FIRST, OtherConfig, SPARE, Trace};
 use super::{pve, systemd};
+use crate::chance::seconds;
 use anyhow::{Result, bail};
 use rbd_preflight::base::reading::{Failure, Reading};
-use rbd_preflight::facts::activity::{Activity, GuestOutline, NamedDrive, WebTask};
+use rbd_preflight::facts::activity::{
+    Activity, GuestOutline, NamedDrive, Terminal, TerminalTimes, WebTask,
+};
 use rbd_preflight::facts::boot::{
     ConfigLock, DiskSharer, GuestFacts, HaState, Starter, TaskFacts, TaskKind, Units,
 };
@@ -40,9 +43,15 @@ impl Machine {
                 Reading::Known(GuestOutline { starts_unattended: guest.should_run, ..own }),
             );
         }
-        for &(begun, trace) in &self.traces {
+        if self.scenario.has_idle_terminal {
+            terminals.push(terminal("tty1".to_owned(), seconds(1), seconds(2)));
+        }
+        for (number, &(begun, trace)) in self.traces.iter().enumerate() {
             match trace {
-                Trace::Terminal(time) if now < begun + time => terminals.push("pts/0".to_owned()),
+                Trace::Terminal(time) if now < begun + time => {
+                    let login = begun.saturating_sub(seconds(10));
+                    terminals.push(terminal(format!("pts/{number}"), login, begun));
+                }
                 Trace::Terminal(_) => {}
                 Trace::WebTask => {
                     let (upid, user, node) = Default::default();
@@ -105,6 +114,7 @@ impl Machine {
                 starts_unattended: should_run,
                 should_run,
                 may_be_deferred: true,
+                leave_to_person_after: Some(self.scenario.settings.leave_to_person_after),
                 ha: (guest.plan.by_ha).then_some(if has_given_up {
                     HaState::GaveUp
                 } else {
@@ -140,6 +150,11 @@ impl Machine {
         }
         Ok(mounts)
     }
+}
+
+fn terminal(name: String, login: Duration, last_input: Duration) -> Terminal {
+    let times = TerminalTimes { login, changed: login, accessed: last_input };
+    Terminal { name, times, last_input }
 }
 
 /// Returns the claims of a guest, or of its spare guest.
@@ -245,6 +260,10 @@ impl World for Process<'_> {
 
     fn activity(&self) -> Activity {
         self.call(|machine| machine.activity(self.time()))
+    }
+
+    fn terminals(&self) -> Result<Vec<Terminal>, Failure> {
+        self.activity().terminals.take()
     }
 
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {

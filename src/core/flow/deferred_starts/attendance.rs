@@ -4,30 +4,40 @@
 //! are crude on purpose: they show that somebody was at work, and not what that person has done.
 
 use crate::base::reading::{Failure, Reading};
-use crate::facts::activity::{Activity, GuestOutline, WebTask};
+use crate::facts::activity::{Activity, GuestOutline, Terminal, TerminalTimes, WebTask};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// Input counts from this long after the login. Programs such as tmux ask their terminal questions
+/// when they begin, and the answers are input too.
+const LOGIN_QUESTIONS: Duration = Duration::from_secs(8);
 
 /// The cluster's guests at the beginning of the outage. A guest whose config could not be read has
 /// `None` until it can.
 pub type GuestRecord = BTreeMap<u32, Option<GuestOutline>>;
 
-/// What the service has seen since it began, or at boot since the node got quorum.
+/// What the service has seen in one outage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attendance {
-    /// When it first looked.
+    /// When it first looked at the cluster, which it only does with quorum.
     pub since: Option<Duration>,
     pub record: Option<GuestRecord>,
     /// The tasks that had a date in the future at the first look, because a clock was wrong.
     pub misdated_tasks: BTreeSet<String>,
-    /// The first sign of a person.
+    /// From when input at a terminal counts: the boot, or in a later outage the service's start.
+    #[serde(default)]
+    pub input_since: Duration,
+    /// The terminals at the last look, except those whose login had only just begun.
+    #[serde(default)]
+    pub terminals: BTreeMap<String, TerminalTimes>,
+    /// The first sign of a person, or that person's command.
     pub sign: Option<PersonSign>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PersonSign {
-    /// The terminal with this name below /dev was open on this node.
+    /// Somebody has typed in the terminal with this name below /dev.
     Terminal(String),
     WebTask {
         user: String,
@@ -38,6 +48,8 @@ pub enum PersonSign {
         vmid: u32,
         key: String,
     },
+    /// Somebody has run `start --all --onboot`.
+    Command,
 }
 
 impl Attendance {
@@ -56,7 +68,7 @@ impl Attendance {
             self.misdated_tasks = misdated.map(|task| task.upid.clone()).collect();
         }
         let answers = [
-            activity.terminals.get().map(|open| open.first().cloned().map(PersonSign::Terminal)),
+            activity.terminals.get().map(|terminals| self.new_input(terminals, now)),
             activity.web_tasks.get().map(|tasks| self.new_task(tasks)),
             activity.guests.get().and_then(|guests| self.compare_with_record(guests)),
         ];
@@ -68,6 +80,46 @@ impl Attendance {
             }
         }
         if self.sign.is_some() { None } else { failure }
+    }
+
+    /// Like [`Self::add_look`], while the cluster cannot be read yet.
+    pub fn add_terminals(&mut self, terminals: &[Terminal], now: Duration) {
+        let sign = self.new_input(terminals, now);
+        self.sign = self.sign.take().or(sign);
+    }
+
+    /// Remembers the terminals, and returns one in which somebody has typed.
+    fn new_input(&mut self, terminals: &[Terminal], now: Duration) -> Option<PersonSign> {
+        let mut sign = None;
+        let mut seen = BTreeMap::new();
+        for terminal in terminals {
+            if now < terminal.times.login + LOGIN_QUESTIONS {
+                continue;
+            }
+            if self.has_input(terminal, now) {
+                sign.get_or_insert(PersonSign::Terminal(terminal.name.clone()));
+            }
+            seen.insert(terminal.name.clone(), terminal.times);
+        }
+        self.terminals = seen;
+        sign
+    }
+
+    /// Whether the terminal has had input that counts.
+    ///
+    /// A step of the clock does not move the access time, so a terminal that is known is only
+    /// compared with itself. A new one has to be judged by the clock. Its access time is then
+    /// measured against both the login and the device, since a step misleads only one of the two.
+    fn has_input(&self, terminal: &Terminal, now: Duration) -> bool {
+        let TerminalTimes { login, changed, accessed } = terminal.times;
+        // The next login gets the same number in /dev/pts.
+        if let Some(known) = self.terminals.get(&terminal.name)
+            && (known.login, known.changed) == (login, changed)
+        {
+            return accessed != known.accessed;
+        }
+        let earliest = self.input_since.max(login + LOGIN_QUESTIONS);
+        (earliest..=now).contains(&terminal.last_input) && accessed >= changed + LOGIN_QUESTIONS
     }
 
     fn new_task(&self, tasks: &[WebTask]) -> Option<PersonSign> {

@@ -56,7 +56,7 @@ pub enum HookAnswer<R> {
     Deferred(String),
     /// The guest must not be started automatically, now or later.
     CalledOff(CloseReason),
-    /// The service asked for this start, and has been stopped since.
+    /// The service or a person's command asked for this start, and has been stopped since.
     ServiceStopped,
 }
 

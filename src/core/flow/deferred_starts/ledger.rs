@@ -1,9 +1,12 @@
 //! The state of deferred starts: the hook's notes, a person's request and the service's ledger.
 //! All times are since boot.
+//!
+//! An upgrade can come in the middle of an outage, so each new field needs a default.
 
 use crate::facts::boot::Starter;
 use crate::facts::claims::DeviceMount;
 use crate::flow::deferred_starts::attendance::{Attendance, PersonSign};
+use crate::settings::LEAST_ALLOWED_DELAY;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,6 +33,36 @@ pub struct PersonRequest {
     /// When the command read the node.
     pub at: Duration,
     pub vmids: Vec<u32>,
+    #[serde(default)]
+    pub time: RequestTime,
+}
+
+/// The time that a person's command has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestTime {
+    /// When the person confirmed the request.
+    pub begin: Duration,
+    pub end: Duration,
+    /// Whether `--deadline` has set the end. The guests may then be held up until that time.
+    pub has_deadline: bool,
+}
+
+impl PersonRequest {
+    /// When the guests' time begins anew. A request of release 0.4.0 only has [`Self::at`].
+    pub fn begin(&self) -> Duration {
+        self.time.begin.max(self.at)
+    }
+}
+
+impl RequestTime {
+    /// Returns for how long a guest of the request may be held up, given its setting.
+    pub fn allowed_delay(self, by_settings: Duration) -> Duration {
+        if self.has_deadline {
+            by_settings.max(self.end.saturating_sub(self.begin))
+        } else {
+            by_settings
+        }
+    }
 }
 
 /// What the service knows. Only the service writes it.
@@ -53,12 +86,21 @@ pub struct Ledger {
     pub waiting_since: Option<Duration>,
     pub is_mailed: bool,
     /// The mounts of each guest's devices from before it began to wait, such as those of fstab.
+    #[serde(default)]
     pub earlier_mounts: BTreeMap<u32, Vec<DeviceMount>>,
     #[serde(default)]
     pub attendance: Attendance,
     /// The time of the last [`PersonRequest`] whose episodes have been opened.
     #[serde(default)]
     pub last_request: Option<Duration>,
+    /// If a person's command does the service's work, when it last did so.
+    #[serde(default)]
+    pub command_seen: Option<Duration>,
+    /// When a guest was last left to a person, and when people were last told of such guests.
+    #[serde(default)]
+    pub last_left: Option<Duration>,
+    #[serde(default)]
+    pub last_told: Option<Duration>,
 }
 
 impl Ledger {
@@ -66,15 +108,64 @@ impl Ledger {
         self.bulk_starts.iter().find(|(at, _)| *at == begun).map(|(_, starter)| *starter)
     }
 
-    /// Opens a new episode for each guest that a person has asked for, but only once.
+    /// Opens a new episode for each guest that a person has asked for, but only once. The request
+    /// is a sign of that person.
     pub fn open_episodes(&mut self, request: &PersonRequest) {
         if self.has_seen(request) {
             return;
         }
         self.last_request = Some(request.at);
-        let waiting = LedgerEntry::waiting(request.at, String::new());
-        let entry = LedgerEntry { by_person: true, ..waiting };
+        self.attendance.sign = Some(PersonSign::Command);
+        let waiting = WaitingGuest {
+            delay: StartDelay::ShortUntil(request.begin() + LEAST_ALLOWED_DELAY),
+            ..WaitingGuest::new(request.at, String::new())
+        };
+        let entry = LedgerEntry {
+            episode: request.at,
+            by_person: true,
+            request_time: request.time,
+            state: EntryState::Waiting(waiting),
+        };
         self.entries.extend(request.vmids.iter().map(|vmid| (*vmid, entry.clone())));
+    }
+
+    /// Records that no process looks after the guests any more.
+    pub fn close(&mut self) {
+        self.waiting_since = None;
+        self.is_mailed = false;
+        self.is_open = false;
+        self.is_past_boot = true;
+        self.command_seen = None;
+    }
+
+    /// Closes the ledger if a command has left it open, which must have ended. Unlike the service,
+    /// a command is never restarted, so the guests that it has not started wait for a person.
+    pub fn close_after_command(&mut self) {
+        if self.command_seen.is_none() {
+            return;
+        }
+        for entry in self.entries.values_mut() {
+            if let EntryState::Waiting(_) = entry.state {
+                let close_reason = CloseReason::CommandEnded;
+                entry.state = EntryState::Closed { close_reason, is_reported: true };
+                (self.last_left, self.last_told) = (self.command_seen, self.command_seen);
+            }
+        }
+        self.close();
+    }
+
+    /// Whether the guest was left to a person, or a command has not finished with it. The tasks
+    /// show whether it has been started since.
+    pub fn may_wait_for_person(&self, vmid: u32) -> bool {
+        match self.entries.get(&vmid).map(|entry| &entry.state) {
+            Some(EntryState::Closed { close_reason, .. }) => close_reason.waits_for_person(),
+            Some(EntryState::Waiting(_)) => self.command_seen.is_some(),
+            None => false,
+        }
+    }
+
+    pub fn request_time(&self, vmid: u32) -> RequestTime {
+        self.entries.get(&vmid).map_or_default(|entry| entry.request_time)
     }
 
     fn has_seen(&self, request: &PersonRequest) -> bool {
@@ -101,8 +192,10 @@ pub struct LedgerEntry {
     /// When the episode began: at boot, with `start --all --onboot`, or with an HA start whose
     /// disks were unavailable. Earlier user actions do not count as objections.
     pub episode: Duration,
-    /// Whether a person has asked for the start, so that it is never left to one.
+    /// Whether a person has asked for the start, and with how much time.
     pub by_person: bool,
+    #[serde(default)]
+    pub request_time: RequestTime,
     pub state: EntryState,
 }
 
@@ -127,9 +220,21 @@ pub struct WaitingGuest {
     pub failures: u32,
     #[serde(default)]
     pub delay: StartDelay,
+    /// The allowed delay with which `delay` was counted.
+    #[serde(default = "least_allowed_delay")]
+    pub allowed_delay: Duration,
 }
 
-/// For how long a guest has been held up, counted from its first deferral or failed start.
+fn least_allowed_delay() -> Duration {
+    LEAST_ALLOWED_DELAY
+}
+
+fn is_least_allowed_delay(delay: &Duration) -> bool {
+    *delay == LEAST_ALLOWED_DELAY
+}
+
+/// For how long a guest has been held up, counted from its first deferral or failed start, or from
+/// a person's request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StartDelay {
     /// The service has not counted yet.
@@ -141,16 +246,23 @@ pub enum StartDelay {
     Long,
 }
 
-impl LedgerEntry {
-    pub fn waiting(episode: Duration, reason: String) -> Self {
-        let waiting = WaitingGuest {
+impl WaitingGuest {
+    fn new(since: Duration, reason: String) -> Self {
+        Self {
             disks: DiskState::Away(reason),
-            since: episode,
+            since,
             asked: None,
             failures: 0,
             delay: StartDelay::Uncounted,
-        };
-        Self { episode, by_person: false, state: EntryState::Waiting(waiting) }
+            allowed_delay: LEAST_ALLOWED_DELAY,
+        }
+    }
+}
+
+impl LedgerEntry {
+    pub fn waiting(episode: Duration, reason: String) -> Self {
+        let state = EntryState::Waiting(WaitingGuest::new(episode, reason));
+        Self { episode, by_person: false, request_time: RequestTime::default(), state }
     }
 }
 
@@ -203,8 +315,15 @@ pub enum CloseReason {
     },
     /// This other guest has one of its PCI devices, and its own hookscript might shut that down.
     Rival(u32),
-    /// It was held up for long, and somebody has stepped in.
-    LeftToPerson(PersonSign),
+    /// It was held up for longer than this, and somebody has stepped in.
+    LeftToPerson {
+        #[serde(flatten)]
+        sign: PersonSign,
+        #[serde(default = "least_allowed_delay", skip_serializing_if = "is_least_allowed_delay")]
+        after: Duration,
+    },
+    /// It was still waiting when `start --all --onboot` was ended or ran out of time.
+    CommandEnded,
     InUse,
     /// Its last try failed, with this error of Proxmox VE.
     Failed(Option<String>),
@@ -217,6 +336,11 @@ impl CloseReason {
     pub fn needs_attention(&self) -> bool {
         use CloseReason::{Gone, GuestStopped, HasRun, StartStopped, Unwanted};
         !matches!(self, HasRun | Gone | Unwanted | GuestStopped | StartStopped)
+    }
+
+    /// Whether only a person may have the guest started.
+    pub fn waits_for_person(&self) -> bool {
+        matches!(self, Self::LeftToPerson { .. } | Self::CommandEnded)
     }
 
     /// Whether something else has the guest's place, so that its start might do harm.

@@ -14,8 +14,8 @@
 //! 4. **The hook does not wait for Ceph in a deferred start.** If it refuses, the service asks
 //!    again.
 //!
-//! A guest that is held up for more than five minutes is left to a person, if one has stepped in
-//! ([`attendance`]).
+//! A guest that is held up for longer than `leave_to_person_after` is left to a person, if one has
+//! stepped in ([`attendance`]).
 //!
 //! Each attempt runs the guest's own hookscript, whose answer may have changed since the last one.
 

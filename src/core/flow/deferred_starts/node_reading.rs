@@ -4,9 +4,10 @@ use crate::facts::boot::{
     ConfigLock, GuestFacts, HaState, Starter, TaskFacts, TaskKind, TaskStatus,
 };
 use crate::flow::deferred_starts::ledger::{
-    CloseReason, EntryState, HookNote, Ledger, LedgerEntry, PersonRequest, WaitingGuest,
+    CloseReason, EntryState, HookNote, Ledger, LedgerEntry, PersonRequest, RequestTime, StartDelay,
+    WaitingGuest,
 };
-use crate::flow::world::{BootStatus, MountScan, NodeReader};
+use crate::flow::world::{BootStatus, MountScan, NodeReader, StartOutlook};
 use crate::settings::{GuestSettings, Mode};
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use std::time::Duration;
 pub fn apply_settings(facts: &mut GuestFacts, settings: &GuestSettings) {
     facts.should_run &= settings.mode != Mode::Off;
     facts.may_be_deferred = settings.mode.acts() && !settings.late_start.is_zero();
+    facts.leave_to_person_after = Some(settings.leave_to_person_after);
     for disk in &mut facts.claims.disks {
         disk.is_listed_as_shared = settings.shared_disks.contains(&disk.key);
     }
@@ -48,6 +50,9 @@ impl NodeReading {
     /// the notes from their hooks. So if a task is seen as finished, all its notes are seen too.
     pub fn read(reader: &impl NodeReader) -> Result<Self> {
         let mut ledger = reader.ledger()?;
+        if ledger.command_seen.is_some() && !reader.service_runs() {
+            ledger.close_after_command();
+        }
         let tasks = reader.tasks();
         let notes = reader.notes()?;
         let guests = reader.guests()?;
@@ -73,21 +78,45 @@ impl NodeReading {
         }
         let mut entry = LedgerEntry::waiting(note.episode, note.reason.clone());
         // Each of HA's tries has an episode of its own, but they are all in the same outage.
-        if let Some(LedgerEntry { state: EntryState::Waiting(before), by_person, .. }) = earlier
+        if let Some(earlier) = earlier
+            && let EntryState::Waiting(before) = &earlier.state
             && let EntryState::Waiting(waiting) = &mut entry.state
             && !self.has_started(vmid)
         {
-            waiting.delay = before.delay;
-            entry.by_person = *by_person;
+            (waiting.delay, waiting.allowed_delay) = (before.delay, before.allowed_delay);
+            (entry.by_person, entry.request_time) = (earlier.by_person, earlier.request_time);
         }
         Some(entry)
     }
 
     /// Whether the service has left the guest to a person, and it has not been started since.
     pub fn waits_for_person(&self, vmid: u32) -> bool {
-        let state = self.ledger.entries.get(&vmid).map(|entry| &entry.state);
-        matches!(state, Some(EntryState::Closed { close_reason: CloseReason::LeftToPerson(_), .. }))
-            && !self.has_started(vmid)
+        match self.ledger.entries.get(&vmid).map(|entry| &entry.state) {
+            Some(EntryState::Closed { close_reason, .. }) => {
+                close_reason.waits_for_person() && !self.has_started(vmid)
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns for how long a waiting guest may be held up. A changed setting applies until that
+    /// time is over.
+    pub fn allowed_delay(&self, vmid: u32, waiting: &WaitingGuest) -> Duration {
+        match self.guests.get(&vmid).and_then(|guest| guest.leave_to_person_after) {
+            Some(by_settings) if waiting.delay != StartDelay::Long => {
+                self.ledger.request_time(vmid).allowed_delay(by_settings)
+            }
+            _ => waiting.allowed_delay,
+        }
+    }
+
+    fn outlook(&self, vmid: u32, waiting: &WaitingGuest) -> StartOutlook {
+        let allowed_delay = self.allowed_delay(vmid, waiting);
+        match self.ledger.attendance.sign {
+            None => StartOutlook::Unattended(allowed_delay),
+            Some(_) if waiting.delay == StartDelay::Long => StartOutlook::LastTry,
+            Some(_) => StartOutlook::Attended(allowed_delay),
+        }
     }
 
     /// Also asks each QEMU that a failed start has left behind. A hook does not do this, because a
@@ -294,7 +323,8 @@ impl NodeReading {
                 vmids.push(vmid);
             }
         }
-        self.ledger.open_episodes(&PersonRequest { at: now, vmids: vmids.clone() });
+        let time = RequestTime::default();
+        self.ledger.open_episodes(&PersonRequest { at: now, vmids: vmids.clone(), time });
         self.read_mounts(reader, &vmids);
         let mut startable = Vec::new();
         for (vmid, occupant) in self.occupants(&vmids) {
@@ -330,7 +360,7 @@ impl NodeReading {
         for (vmid, waiting) in self.waiting() {
             if service_runs && !self.runs(vmid) {
                 status.waiting.insert(vmid, waiting.disks.clone());
-                status.is_any_unattended |= !self.is_by_person(vmid);
+                status.outlooks.insert(vmid, self.outlook(vmid, waiting));
             }
         }
         for (&vmid, guest) in self.guests.iter().filter(|(_, guest)| guest.should_run) {

@@ -19,9 +19,6 @@ const ALIVE_AFTER: u32 = 5;
 /// How long a ready guest waits for one earlier in the startup order. The limit keeps one dead pool
 /// from blocking the guests on other pools.
 const STARTUP_ORDER_WAIT: Duration = Duration::from_secs(20);
-/// A guest that is still held up after this time is left to a person who has stepped in. Proxmox VE
-/// itself waits as long for one krbd disk, so it may start a guest that late too.
-const SHORT_DELAY: Duration = Duration::from_mins(5);
 
 /// The inputs of a decision, in the order in which they are read.
 pub struct Round {
@@ -87,7 +84,7 @@ impl Round {
             self.node.ledger.is_start_all_over = true;
         }
         // A guest that is given up would still be started by the bulk start that has it.
-        if self.is_bulk_start_running() {
+        if self.is_bulk_start_running() || self.has_time_from_request() {
             self.service.is_time_over = false;
         }
         self.add_failed_starts();
@@ -105,6 +102,14 @@ impl Round {
         self.record_requests(&start, &hand_back);
         let is_last = self.service.is_time_over || self.is_all_done();
         RoundDecision { node: self.node, failed, doubts, start, hand_back, is_last }
+    }
+
+    /// Whether the service has a guest from a person's command whose time is not over. The command
+    /// would wait that long if it did the work itself.
+    fn has_time_from_request(&self) -> bool {
+        let node = &self.node;
+        node.ledger.command_seen.is_none()
+            && node.waiting().any(|(vmid, _)| self.now < node.ledger.request_time(vmid).end)
     }
 
     /// Adds the guests whose start failed without a note from the hook. Proxmox VE maps container
@@ -199,10 +204,13 @@ impl Round {
         if self.has_living_client(&waiting) {
             return closed(CloseReason::InUse);
         }
-        if self.service.is_time_over {
-            return closed(CloseReason::TimedOut);
+        if !self.service.is_time_over {
+            EntryState::Waiting(waiting)
+        } else if node.is_by_person(vmid) {
+            closed(CloseReason::CommandEnded)
+        } else {
+            closed(CloseReason::TimedOut)
         }
-        EntryState::Waiting(waiting)
     }
 
     /// Counts each guest's delay, and gives the guest up if that is long and somebody has stepped
@@ -210,29 +218,27 @@ impl Round {
     fn leave_late_guests_to_person(&mut self) {
         let mut states = BTreeMap::new();
         for (vmid, waiting) in self.node.waiting() {
-            if self.node.is_by_person(vmid) {
-                continue;
-            }
-            let delay = self.count_delay(vmid, waiting);
+            let allowed_delay = self.node.allowed_delay(vmid, waiting);
+            let delay = self.count_delay(vmid, waiting, allowed_delay);
             let state = if delay == StartDelay::Long
                 && let Some(sign) = &self.node.ledger.attendance.sign
                 && !self.may_be_coming_up(vmid, waiting)
             {
-                closed(CloseReason::LeftToPerson(sign.clone()))
+                closed(CloseReason::LeftToPerson { sign: sign.clone(), after: allowed_delay })
             } else {
-                EntryState::Waiting(WaitingGuest { delay, ..waiting.clone() })
+                EntryState::Waiting(WaitingGuest { delay, allowed_delay, ..waiting.clone() })
             };
             states.insert(vmid, state);
         }
         self.set_states(states);
     }
 
-    fn count_delay(&self, vmid: u32, waiting: &WaitingGuest) -> StartDelay {
+    fn count_delay(&self, vmid: u32, waiting: &WaitingGuest, allowed: Duration) -> StartDelay {
         let short_until = match waiting.delay {
             StartDelay::Uncounted => {
-                self.node.first_start(vmid).map_or(self.now, |task| task.begun) + SHORT_DELAY
+                self.node.first_start(vmid).map_or(self.now, |task| task.begun) + allowed
             }
-            StartDelay::ShortUntil(time) => time,
+            StartDelay::ShortUntil(time) => (time + allowed).saturating_sub(waiting.allowed_delay),
             StartDelay::Long => return StartDelay::Long,
         };
         if self.now >= short_until && self.is_held_up(vmid, waiting) {

@@ -2,9 +2,10 @@
 //! is waiting.
 
 use crate::base::reading::Failure;
-use crate::facts::boot::Starter;
 use crate::flow::deferred_starts::attendance::Attendance;
-use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, EntryState, Ledger};
+use crate::flow::deferred_starts::ledger::{
+    CloseReason, DiskState, EntryState, Ledger, PersonRequest,
+};
 use crate::flow::deferred_starts::node_reading::{NodeReading, has_failed_to_start};
 use crate::flow::deferred_starts::round::{Round, ServiceFacts};
 use crate::flow::world::{BootStatus, FlowEvent, NodeReader, World};
@@ -15,10 +16,16 @@ use std::time::Duration;
 /// Between two rounds.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Root gets a mail once guests have been waiting for this long. If only their reason changes, the
-/// log repeats it no more often either.
+/// log repeats it no more often either. Mails about guests that are left to a person are at least
+/// this far apart.
 const LONG_WAIT: Duration = Duration::from_mins(5);
 /// Root gets a mail once a failed reading has kept ready guests down for this long.
 const LONG_DOUBT: Duration = Duration::from_mins(1);
+/// If the service starts again this soon after it has left a guest to a person, it is still the
+/// same outage, and that person may still be at work.
+const SAME_OUTAGE: Duration = Duration::from_hours(1);
+/// A command whose request no service takes does the work itself long before this, if it is alive.
+const REQUEST_PICKUP: Duration = Duration::from_mins(1);
 /// A check that takes this long has waited for Ceph. Proxmox VE's shortest timeout for Ceph is 5 s.
 const SLOW_CHECK: Duration = Duration::from_secs(4);
 
@@ -57,16 +64,28 @@ pub struct Service {
 }
 
 impl Service {
-    /// Opens the ledger. `starter` is a person if this process is `start --all --onboot`, which
+    /// Opens the ledger. If this process is `start --all --onboot`, it brings its `request`, and
     /// goes on with what the service has recorded.
-    pub fn open(world: &impl World, watcher_grace: Duration, starter: Starter) -> Result<Self> {
+    pub fn open(
+        world: &impl World,
+        watcher_grace: Duration,
+        request: Option<&PersonRequest>,
+    ) -> Result<Self> {
         let mut ledger = world.node().ledger()?;
+        match request {
+            Some(request) => {
+                ledger.open_episodes(request);
+                ledger.command_seen = Some(world.now());
+            }
+            None => {
+                ledger.close_after_command();
+                if !ledger.is_open {
+                    begin_outage(world, &mut ledger);
+                }
+            }
+        }
         // An earlier service may have been killed while it waited for Ceph.
         let was_ceph_late = ledger.is_open;
-        if !ledger.is_open && starter != Starter::Person {
-            record_earlier_mounts(world.node(), &mut ledger);
-            ledger.attendance = Attendance::default();
-        }
         ledger.is_open = true;
         world.write_ledger(&ledger)?;
         Ok(Self {
@@ -139,6 +158,9 @@ impl Service {
         let mut decision = Round { before, checked, disks, units, node, now, service }.decide();
 
         // Write the ledger first, so that reports and requests are remembered after a crash.
+        if let Some(seen) = &mut decision.node.ledger.command_seen {
+            *seen = now;
+        }
         world.write_ledger(&decision.node.ledger)?;
         self.last_decision = now;
         for (vmid, error) in &decision.failed {
@@ -190,7 +212,8 @@ impl Service {
         let now = world.now();
         let status = node.status(true);
         let ledger = &mut node.ledger;
-        self.report_closed(world, ledger, &status);
+        self.report_closed(world, ledger, &status, now);
+        tell_person(world, ledger, &status, now, is_last);
         if is_any_held_up(&status) {
             self.log_waiting(world, &status, now);
             mail_long_wait(world, ledger, &status, now);
@@ -199,16 +222,19 @@ impl Service {
             if self.has_reported || ledger.is_mailed {
                 world.report(FlowEvent::Finished(&status, ledger.is_mailed));
             }
-            ledger.waiting_since = None;
-            ledger.is_mailed = false;
-            ledger.is_open = false;
-            ledger.is_past_boot = true;
+            ledger.close();
         }
         world.write_ledger(ledger)
     }
 
     /// Reports the guests that no longer wait, each only once.
-    fn report_closed(&mut self, world: &impl World, ledger: &mut Ledger, status: &BootStatus) {
+    fn report_closed(
+        &mut self,
+        world: &impl World,
+        ledger: &mut Ledger,
+        status: &BootStatus,
+        now: Duration,
+    ) {
         let mut closed = Vec::new();
         for (&vmid, entry) in &mut ledger.entries {
             let EntryState::Closed { close_reason, is_reported } = &mut entry.state else {
@@ -220,6 +246,9 @@ impl Service {
             *is_reported = true;
             if let CloseReason::Failed(_) = close_reason {
                 self.end = ServiceEnd::StartsFailed;
+            }
+            if close_reason.waits_for_person() {
+                ledger.last_left = Some(now);
             }
             closed.push((vmid, close_reason.clone()));
         }
@@ -264,6 +293,17 @@ impl Service {
     }
 }
 
+/// Looks for input at the terminals, which is the only sign that can be read without quorum.
+pub fn look_for_input(world: &impl World) -> Result<()> {
+    let mut ledger = world.node().ledger()?;
+    let earlier = ledger.attendance.clone();
+    ledger.attendance.add_terminals(&world.terminals()?, world.now());
+    if ledger.attendance != earlier {
+        world.write_ledger(&ledger)?;
+    }
+    Ok(())
+}
+
 /// Looks for signs of a person, and keeps them in the ledger. Returns why it may have missed one.
 fn look_for_person(world: &impl World) -> Result<Option<Failure>> {
     let mut ledger = world.node().ledger()?;
@@ -277,6 +317,24 @@ fn look_for_person(world: &impl World) -> Result<Option<Failure>> {
         world.write_ledger(&ledger)?;
     }
     Ok(failure)
+}
+
+/// Prepares a closed ledger for the outage for which systemd has started the service.
+fn begin_outage(world: &impl World, ledger: &mut Ledger) {
+    let now = world.now();
+    if let Ok(Some(request)) = world.node().request()
+        && now > request.begin() + REQUEST_PICKUP
+    {
+        ledger.last_request = ledger.last_request.max(Some(request.at));
+    }
+    if ledger.last_left.is_some_and(|left| now <= left + SAME_OUTAGE) {
+        return;
+    }
+    record_earlier_mounts(world.node(), ledger);
+    // If the service was installed since the boot, its first run is in a later outage.
+    let is_boot = !ledger.is_past_boot && world.units().is_ok_and(|units| units.is_booting);
+    let input_since = if is_boot { Duration::ZERO } else { now };
+    ledger.attendance = Attendance { input_since, ..Attendance::default() };
 }
 
 /// Records the mounts that Proxmox VE alone would start the guests beside. That does not apply to a
@@ -305,6 +363,25 @@ fn is_any_held_up(status: &BootStatus) -> bool {
         }
     }
     false
+}
+
+/// Tells people at once of the first guests that are left to them. Those that follow are gathered
+/// for [`LONG_WAIT`], or until the last round.
+fn tell_person(
+    world: &impl World,
+    ledger: &mut Ledger,
+    status: &BootStatus,
+    now: Duration,
+    is_last: bool,
+) {
+    let has_news = ledger.last_left > ledger.last_told && status.left_to_person().next().is_some();
+    let is_due = is_last || ledger.last_told.is_none_or(|told| now >= told + LONG_WAIT);
+    if has_news && is_due {
+        world.report(FlowEvent::LeftToPerson(status));
+        ledger.last_told = Some(now);
+        // This mail names the guests that still wait, too. In the last round, it is the last mail.
+        ledger.is_mailed = !is_last;
+    }
 }
 
 /// Sends root one mail once guests have been held up for [`LONG_WAIT`].

@@ -328,8 +328,11 @@ advice! {
         "`rbd-preflight start --all --onboot` lists the guests that are down, and asks whether to \
             start them";
     StartGuestsLeftToYou MadeSure
-        "If nothing has taken a waiting guest's disks or its place, `rbd-preflight start --all \
-            --onboot` starts it as soon as Ceph serves its disks";
+        "If you have replaced a guest or are using its disks, turn its automatic start off. When \
+            Ceph is back, run `rbd-preflight start --all --onboot` on each node where guests wait \
+            for you";
+    TurnStartOffBeforeReplacing Anytime
+        "Turn a guest's automatic start off before you replace it or use its disks";
     StartRefusedGuest { vmid } MadeSure
         "If you are sure that guest {vmid} can run all the same, `rbd-preflight start {vmid}` \
             starts it";

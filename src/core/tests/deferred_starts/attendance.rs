@@ -8,7 +8,6 @@ use crate::facts::boot::{ConfigLock, HaState};
 use crate::flow::deferred_starts::attendance::{Attendance, PersonSign};
 use crate::flow::deferred_starts::hook::HookAnswer;
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote, StartDelay};
-use crate::flow::deferred_starts::service::Service;
 use crate::flow::world::{Clock, NodeReader};
 use crate::tests::values::{unread, with};
 use TaskStatus::{Done, Running};
@@ -25,8 +24,8 @@ pub fn quiet() -> Activity {
 }
 
 impl Activity {
-    fn open_terminal(&mut self) {
-        self.terminals = Reading::Known(vec!["pts/0".into()]);
+    pub fn type_in_terminal(&mut self) {
+        self.terminals = Reading::Known(vec![super::terminals::session(50, 100)]);
     }
 
     fn begin_task(&mut self, begun: u64) {
@@ -45,7 +44,7 @@ fn with_drive() -> Reading<GuestOutline> {
     Reading::Known(GuestOutline { drives: vec![drive], ..GuestOutline::default() })
 }
 
-fn terminal() -> PersonSign {
+pub fn terminal() -> PersonSign {
     PersonSign::Terminal("pts/0".into())
 }
 
@@ -64,7 +63,7 @@ fn each_sign_counts_alone_and_is_remembered() {
     let task = PersonSign::WebTask { user: "root@pam".into(), node: "pve2".into() };
     let drive = PersonSign::NewDrive { vmid: VMID, key: "scsi1".into() };
     let signs: [(fn(&mut Activity), _); 4] = [
-        (|it| it.open_terminal(), terminal()),
+        (|it| it.type_in_terminal(), terminal()),
         (|it| it.begin_task(100), task),
         (|it| it.set_guest(OTHER, unread()), PersonSign::NewGuest(OTHER)),
         (|it| it.set_guest(VMID, with_drive()), drive),
@@ -75,7 +74,7 @@ fn each_sign_counts_alone_and_is_remembered() {
 }
 
 #[test]
-fn what_was_there_at_the_first_look_is_no_sign_unless_it_is_a_terminal() {
+fn what_was_there_at_the_first_look_is_no_sign_unless_it_is_input() {
     let harmless: [&[fn(&mut Activity)]; 6] = [
         &[|it| it.begin_task(99), |it| it.begin_task(99)],
         // A node has joined, and brought its old entries.
@@ -89,7 +88,7 @@ fn what_was_there_at_the_first_look_is_no_sign_unless_it_is_a_terminal() {
     for (index, looks) in harmless.into_iter().enumerate() {
         assert_eq!(after_looks(looks), (None, false), "{index}");
     }
-    assert_eq!(after_looks(&[|it| it.open_terminal()]).0, Some(terminal()));
+    assert_eq!(after_looks(&[|it| it.type_in_terminal()]).0, Some(terminal()));
 }
 
 #[test]
@@ -110,6 +109,9 @@ fn a_drive_is_new_unless_it_has_moved_or_proxmox_ve_has_named_it() {
         let earlier = guest("pve1", "scsi0", earlier_volume);
         assert_eq!(now.new_drive(&earlier).is_some(), is_new, "{earlier_volume:?} {now:?}");
     }
+    let device = |key, path| guest("pve1", key, Some(path));
+    assert!(device("dev0", "/dev/ttyUSB1").new_drive(&device("dev0", "/dev/ttyUSB0")).is_none());
+    assert!(device("dev1", "/dev/ttyUSB1").new_drive(&device("dev0", "/dev/ttyUSB0")).is_some());
 }
 
 #[test]
@@ -119,10 +121,10 @@ fn the_service_looks_until_it_has_both_a_sign_and_a_record() {
         attendance.add_look(&with(quiet, edit)(), secs(100));
         attendance.is_open()
     };
-    assert!(!is_open_after(|it| it.open_terminal()));
+    assert!(!is_open_after(|it| it.type_in_terminal()));
     assert!(is_open_after(|_| ()));
     assert!(is_open_after(|it| {
-        it.open_terminal();
+        it.type_in_terminal();
         it.guests = unread();
     }));
 }
@@ -137,15 +139,15 @@ fn a_sign_that_cannot_be_read_is_not_a_no() {
     ];
     for failure in failures {
         assert_eq!(after_looks(&[|_| (), failure]), (None, true));
-        assert_eq!(after_looks(&[|it| it.open_terminal(), failure]), (Some(terminal()), false));
+        assert_eq!(after_looks(&[|it| it.type_in_terminal(), failure]), (Some(terminal()), false));
     }
 }
 
-/// The guest was deferred in second 100, and somebody is logged in. Ceph returns in that second.
-fn attended_until(back_at: u64) -> FakeNode {
+/// The guest was deferred in second 100, and somebody types. Ceph returns in that second.
+pub fn attended_until(back_at: u64) -> FakeNode {
     let mut node = FakeNode { ceph_from: secs(back_at), ..FakeNode::new() };
     node.state().add_start(100, failed());
-    node.activity.get_mut().open_terminal();
+    node.activity.get_mut().type_in_terminal();
     node
 }
 
@@ -153,11 +155,15 @@ fn long_outage() -> FakeNode {
     attended_until(520)
 }
 
+pub fn left_after(sign: PersonSign, seconds: u64) -> CloseReason {
+    CloseReason::LeftToPerson { sign, after: secs(seconds) }
+}
+
 /// Whether the service gives the guest up without asking for any start.
 fn is_left_to_person(node: &FakeNode) -> bool {
     node.serve_for(500);
     let objection = node.state.borrow().objection(VMID);
-    objection == Some(CloseReason::LeftToPerson(terminal())) && node.requests.borrow().is_empty()
+    objection == Some(left_after(terminal(), 300)) && node.requests.borrow().is_empty()
 }
 
 #[test]
@@ -170,7 +176,7 @@ fn a_guest_is_left_to_a_person_five_minutes_after_its_first_start() {
         is_left_to_person,
         &[
             ("Ceph is back in time", |it| it.ceph_from = secs(399)),
-            ("nobody is logged in", |it| it.activity = quiet().into()),
+            ("nobody has typed", |it| it.activity = quiet().into()),
             ("its turn came late", |it| it.state().tasks[0].begun = secs(221)),
             ("only another guest's turn came early", |it| {
                 it.state().tasks[0].kind = TaskKind::Start(OTHER);
@@ -180,7 +186,9 @@ fn a_guest_is_left_to_a_person_five_minutes_after_its_first_start() {
                 it.state().entry().episode = secs(221);
                 it.state().add_start(221, failed());
             }),
-            ("a person has asked for it", |it| it.state().ask_by_hand(100)),
+            ("its setting gives it more time", |it| {
+                it.state().guest().leave_to_person_after = Some(secs(421));
+            }),
             ("its QEMU answers", |it| it.state().guest().has_process = true),
         ],
     );
@@ -200,11 +208,11 @@ fn a_guest_is_left_to_a_person_five_minutes_after_its_first_start() {
             ("the terminal is closed again", |it| {
                 it.during_check = |it| drop(it.activity.replace(quiet()));
             }),
-            ("the terminal is opened during the check that finds Ceph back", |it| {
+            ("somebody types during the check that finds Ceph back", |it| {
                 it.activity = quiet().into();
                 it.during_check = |it| {
                     if it.now() >= it.ceph_from {
-                        it.activity.borrow_mut().open_terminal();
+                        it.activity.borrow_mut().type_in_terminal();
                     }
                 };
             }),
@@ -214,7 +222,7 @@ fn a_guest_is_left_to_a_person_five_minutes_after_its_first_start() {
                 it.during_check = |it| {
                     let mut activity = quiet();
                     if it.now() == secs(105) {
-                        activity.open_terminal();
+                        activity.type_in_terminal();
                     }
                     it.activity.replace(activity);
                 };
@@ -224,6 +232,31 @@ fn a_guest_is_left_to_a_person_five_minutes_after_its_first_start() {
             }),
         ],
     );
+}
+
+#[test]
+fn the_setting_says_when_a_guest_is_left_and_may_change_until_then() {
+    fn set_in_second(node: &FakeNode, second: u64, time: Option<u64>) {
+        if node.now() == secs(second) {
+            node.state.borrow_mut().guest().leave_to_person_after = time.map(secs);
+        }
+    }
+    let cases: [(fn(&FakeNode), u64); 4] = [
+        (|_| (), 600),
+        (|it| set_in_second(it, 650, Some(900)), 900),
+        (|it| set_in_second(it, 200, Some(300)), 300),
+        // Its config cannot be read any more.
+        (|it| set_in_second(it, 200, None), 600),
+    ];
+    for (during_check, after) in cases {
+        let mut node = FakeNode { during_check, ..attended_until(1500) };
+        node.state().guest().leave_to_person_after = Some(secs(600));
+        node.serve_for(1500);
+        assert_eq!(node.state().objection(VMID), Some(left_after(terminal(), after)));
+        assert_eq!(node.reported("closed"), [100 + after]);
+        assert_eq!(node.reported("waiting long").is_empty(), after == 300);
+        assert!(node.reported("waiting long").iter().all(|second| *second == 400));
+    }
 }
 
 #[test]
@@ -300,16 +333,31 @@ fn a_late_start_waits_until_every_sign_can_be_read() {
 
 #[test]
 fn a_later_outage_has_its_own_record_and_signs() {
-    let is_remembered = |is_open, starter| {
-        let mut node = FakeNode::new();
-        (node.state().ledger.is_open, node.state().ledger.attendance.sign) =
-            (is_open, Some(terminal()));
-        Service::open(&node, secs(30), starter).unwrap();
+    let after_an_outage = || {
+        let mut node = FakeNode { now: secs(5000).into(), ..FakeNode::new() };
+        node.state().ledger.attendance.sign = Some(terminal());
+        node.state().ledger.last_left = Some(secs(1400));
+        node
+    };
+    let is_remembered = |node: &FakeNode| {
+        node.open_service().unwrap();
         node.ledger().unwrap().attendance.sign.is_some()
     };
-    assert!(!is_remembered(false, Starter::Boot));
-    assert!(is_remembered(true, Starter::Boot), "the service was restarted");
-    assert!(is_remembered(false, Starter::Person));
+    holds_unless(
+        after_an_outage,
+        is_remembered,
+        &[
+            ("a guest was left more than an hour ago", |it| it.now.set(secs(5001))),
+            ("no guest was left to a person", |it| it.state().ledger.last_left = None),
+        ],
+    );
+    let mut restarted = after_an_outage();
+    (restarted.state().ledger.is_open, restarted.state().ledger.last_left) = (true, None);
+    assert!(is_remembered(&restarted));
+
+    let mut node = long_outage();
+    node.serve_for(500);
+    assert_eq!(node.state().ledger.last_left, Some(secs(400)));
 }
 
 #[test]
@@ -327,9 +375,9 @@ fn after_next_try_of_ha(mut node: NodeReading) -> NodeReading {
     NodeReading::read(&node).unwrap()
 }
 
-fn left_to_person() -> NodeReading {
+pub fn left_to_person() -> NodeReading {
     let mut node = deferred();
-    let close_reason = CloseReason::LeftToPerson(terminal());
+    let close_reason = left_after(terminal(), 300);
     node.entry().state = EntryState::Closed { close_reason, is_reported: true };
     node
 }
@@ -339,14 +387,21 @@ fn the_tries_of_ha_are_one_outage_until_the_guest_has_run() {
     for has_run in [false, true] {
         let (mut waiting, mut left) = (deferred(), left_to_person());
         super::rounds::waiting(&mut waiting, VMID).delay = StartDelay::Long;
+        super::rounds::waiting(&mut waiting, VMID).allowed_delay = secs(600);
         waiting.entry().by_person = true;
+        waiting.entry().request_time.has_deadline = true;
         if has_run {
             waiting.add_start(200, Done);
             left.add_start(200, Done);
         }
         let mut waiting = after_next_try_of_ha(waiting);
         let is_long = super::rounds::waiting(&mut waiting, VMID).delay == StartDelay::Long;
-        assert_eq!([is_long, waiting.is_by_person(VMID)], [!has_run; 2]);
+        let has_own_time = super::rounds::waiting(&mut waiting, VMID).allowed_delay == secs(600);
+        let has_deadline = waiting.entry().request_time.has_deadline;
+        assert_eq!(
+            [is_long, has_own_time, has_deadline, waiting.is_by_person(VMID)],
+            [!has_run; 4]
+        );
         assert_eq!(after_next_try_of_ha(left).objection(VMID).is_none(), has_run);
     }
 }
@@ -391,12 +446,22 @@ fn a_guest_that_waits_for_a_person_is_listed_and_taken_over_until_it_runs() {
 
 #[test]
 fn a_service_that_is_running_takes_a_request_over_once() {
-    let request = PersonRequest { at: secs(100), vmids: vec![VMID] };
+    let request = request(100);
     let mut node = FakeNode { state: left_to_person().into(), ..FakeNode::new() };
     assert_eq!(node.state().ledger.outcomes(&request), None, "the old reason is no answer");
     node.request = Some(request.clone());
     assert_eq!(NodeReading::read(&node).unwrap().ledger.outcomes(&request), None);
     assert_eq!(node.serve().len(), 1);
     let outcomes = NodeReading::read(&node).unwrap().ledger.outcomes(&request);
-    assert_eq!(outcomes, Some(vec![(VMID, CloseReason::TimedOut)]));
+    assert_eq!(outcomes, Some(vec![(VMID, CloseReason::CommandEnded)]));
+}
+
+#[test]
+fn the_time_after_which_a_guest_was_left_is_stored_with_its_sign() {
+    for sign in [terminal(), PersonSign::NewGuest(OTHER), PersonSign::Command] {
+        for reason in [300, 600].map(|seconds| left_after(sign.clone(), seconds)) {
+            let stored = serde_json::to_string(&reason).unwrap();
+            assert_eq!(serde_json::from_str::<CloseReason>(&stored).unwrap(), reason, "{stored}");
+        }
+    }
 }

@@ -1,7 +1,8 @@
 //! A node whose answers the test gives, and which records what the hook and the service do.
 
 use super::*;
-use crate::facts::activity::Activity;
+use crate::base::reading::Failure;
+use crate::facts::activity::{Activity, Terminal};
 use crate::flow::deadlines::Patience;
 use crate::flow::deferred_starts::hook::{DiskCheck, HookAnswer, StartAttempt, decide_start};
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
@@ -133,7 +134,7 @@ impl FakeNode {
     }
 
     pub fn open_service(&self) -> Result<Service> {
-        Service::open(self, secs(30), Starter::Boot)
+        Service::open(self, secs(30), None)
     }
 
     /// Runs the service with a `late_start` of so many seconds.
@@ -158,7 +159,7 @@ impl Clock for FakeNode {
     }
     fn sleep(&self, time: Duration) {
         self.now.set(self.now() + time);
-        assert!(self.now() < secs(1000), "it never ends");
+        assert!(self.now() < secs(2000), "it never ends");
     }
 }
 
@@ -204,6 +205,9 @@ impl World for FakeNode {
     fn activity(&self) -> Activity {
         self.activity.borrow().clone()
     }
+    fn terminals(&self) -> Result<Vec<Terminal>, Failure> {
+        self.activity().terminals.take()
+    }
     fn check_disks(&self, vmids: &[u32]) -> Result<BTreeMap<u32, DiskState>> {
         self.checked_guests.borrow_mut().push(vmids.to_vec());
         let disks = vmids.iter().map(|vmid| (*vmid, self.check())).collect();
@@ -240,6 +244,7 @@ impl World for FakeNode {
             FlowEvent::HandingBack(_) => "handing back",
             FlowEvent::TryFailed(..) => "try failed",
             FlowEvent::Closed(..) => "closed",
+            FlowEvent::LeftToPerson(_) => "left to person",
             FlowEvent::InDoubt(_) => "in doubt",
             FlowEvent::InDoubtForLong(_) => "in doubt for long",
             FlowEvent::Finished(_, false) => "finished",

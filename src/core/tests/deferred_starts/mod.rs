@@ -2,6 +2,7 @@
 //! they work together.
 
 mod attendance;
+mod command;
 mod failures;
 mod fake_node;
 mod hook_and_service;
@@ -9,10 +10,11 @@ mod node_reading;
 mod reports;
 mod rivals;
 mod rounds;
+mod terminals;
 
 use crate::facts::boot::{DiskSharer, GuestFacts, Starter, TaskFacts, TaskKind, TaskStatus, Units};
 use crate::flow::deferred_starts::ledger::{
-    CloseReason, EntryState, Ledger, LedgerEntry, PersonRequest,
+    CloseReason, EntryState, Ledger, LedgerEntry, PersonRequest, RequestTime,
 };
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::tests::values::{assert_each, holds_unless};
@@ -29,6 +31,11 @@ const fn secs(seconds: u64) -> Duration {
 
 fn failed() -> TaskStatus {
     TaskStatus::Failed("no".into())
+}
+
+/// A person asks for the guest in this second, without `--deadline`.
+fn request(at: u64) -> PersonRequest {
+    PersonRequest { at: secs(at), vmids: vec![VMID], time: RequestTime::default() }
 }
 
 /// A node with one guest, whose start was deferred.
@@ -64,7 +71,7 @@ impl NodeReading {
     }
 
     fn ask_by_hand(&mut self, at: u64) {
-        self.ledger.open_episodes(&PersonRequest { at: secs(at), vmids: vec![VMID] });
+        self.ledger.open_episodes(&request(at));
     }
 
     fn add_stop(&mut self) {

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::facts::boot::{ConfigLock, HaState};
-use crate::flow::deferred_starts::ledger::HookNote;
+use crate::flow::deferred_starts::ledger::{HookNote, StartDelay};
 use crate::flow::deferred_starts::node_reading::apply_settings;
-use crate::flow::world::{MountScan, NodeReader};
+use crate::flow::world::{MountScan, NodeReader, StartOutlook};
 use crate::tests::values::{policy, with};
 use TaskStatus::{Done, Running, Stopped};
 use anyhow::Result;
@@ -151,12 +151,17 @@ fn the_status_counts_the_guests_that_should_run_and_lists_those_that_wait() {
 }
 
 #[test]
-fn the_status_says_whether_any_guest_waits_that_no_person_has_asked_for() {
+fn the_status_promises_no_start_that_a_sign_has_ruled_out() {
     let mut node = deferred();
+    let outlook = |node: &NodeReading| node.status(true).outlooks[&VMID];
+    assert_eq!(outlook(&node), StartOutlook::Unattended(secs(300)));
+    apply_settings(node.guest(), &policy("leave_to_person_after: 10m").settings);
     node.ask_by_hand(50);
-    assert!(!node.status(true).is_any_unattended);
-    node.add_waiting(OTHER);
-    assert!(node.status(true).is_any_unattended);
+    assert_eq!(outlook(&node), StartOutlook::Attended(secs(600)));
+    super::rounds::waiting(&mut node, VMID).delay = StartDelay::Long;
+    assert_eq!(outlook(&node), StartOutlook::LastTry);
+    node.ledger.attendance.sign = None;
+    assert_eq!(outlook(&node), StartOutlook::Unattended(secs(300)), "that time was over first");
 }
 
 #[test]

@@ -86,3 +86,48 @@ fn root_hears_of_a_guest_without_the_hook_that_stays_down_for_a_mapped_disk() {
     node.serve_for(20);
     assert_eq!(node.reported("closed"), [100]);
 }
+
+/// Somebody has typed, and these guests had their first starts in these seconds.
+fn attended_with_starts(seconds: &[u64]) -> FakeNode {
+    let mut node = FakeNode::without_ceph();
+    node.activity.get_mut().type_in_terminal();
+    for (vmid, begun) in (VMID..).zip(seconds) {
+        node.state().add_waiting(vmid);
+        node.state().add_task(TaskKind::Start(vmid), *begun, failed());
+    }
+    node
+}
+
+#[test]
+fn the_first_guests_that_are_left_to_a_person_are_told_at_once_and_the_others_gathered() {
+    let node = attended_with_starts(&[100, 120, 140, 450, 460]);
+    node.serve_for(900);
+    assert_eq!(node.reported("closed"), [400, 420, 440, 750, 760]);
+    assert_eq!(node.reported("left to person"), [400, 700, 760]);
+    for other_mail in ["waiting long", "finished, after a mail"] {
+        assert_eq!(node.reported(other_mail), [0; 0], "{other_mail}");
+    }
+}
+
+#[test]
+fn a_mail_about_guests_that_are_left_to_a_person_is_followed_by_a_last_one() {
+    let mut node = attended_with_starts(&[100]);
+    node.state().add_waiting(OTHER);
+    node.state().guests.get_mut(&OTHER).unwrap().leave_to_person_after = Some(secs(3600));
+    node.serve_for(900);
+    assert_eq!(node.reported("left to person"), [400]);
+    assert_eq!(node.reported("finished, after a mail"), [1000]);
+}
+
+#[test]
+fn gathered_guests_are_not_told_of_once_they_no_longer_wait_for_a_person() {
+    let mut node = attended_with_starts(&[100, 120, 900]);
+    node.during_check = |it| {
+        if it.now() == secs(500) {
+            let mut state = it.state.borrow_mut();
+            state.guests.retain(|vmid, _| *vmid > OTHER);
+        }
+    };
+    node.serve_for(700);
+    assert_eq!(node.reported("left to person"), [400]);
+}

@@ -340,7 +340,7 @@ fn a_mount_counts_as_earlier_only_if_a_new_service_sees_it_before_the_guest_has_
         ],
     );
     let by_person = at_boot();
-    Service::open(&by_person, secs(30), Starter::Person).unwrap();
+    Service::open(&by_person, secs(30), Some(&request(100))).unwrap();
     assert!(by_person.ledger().unwrap().earlier_mounts.is_empty());
 }
 
