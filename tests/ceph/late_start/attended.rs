@@ -179,9 +179,10 @@ fn a_terminal_leaves_a_late_guest_to_its_user() {
 #[test]
 fn terminals_in_which_nobody_types_keep_no_guest_down() {
     let (mut boot, vmid) = Boot::with_waiting_guest();
-    let (idle, busy) = (boot.log_in(), boot.log_in());
     // The answer to a program's question about the terminal, and a program that keeps printing.
+    let idle = boot.log_in();
     idle.press("# \x1b[?1;2c\n");
+    let busy = boot.log_in();
     busy.press("while sleep 1; do date; done\n");
     busy.grow_old();
     boot.await_rounds(1);
