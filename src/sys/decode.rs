@@ -4,11 +4,7 @@
 /// Invalid bytes, such as an umlaut in Latin-1, become U+FFFD. UTF-16 without the mark gives a text
 /// with NUL characters, which the parsers of settings and surveys reject.
 pub fn decode(bytes: &[u8]) -> String {
-    match bytes {
-        [0xff, 0xfe, text @ ..] => String::from_utf16le_lossy(text),
-        [0xfe, 0xff, text @ ..] => String::from_utf16be_lossy(text),
-        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8_lossy(text).into_owned(),
-    }
+    encoding_rs::UTF_8.decode(bytes).0.into_owned()
 }
 
 #[cfg(test)]
