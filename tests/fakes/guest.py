@@ -14,6 +14,18 @@ import pve
 import qemu
 from pve import Died
 
+# The keys of a container that tests use, without their numbers.
+CONTAINER_KEYS = ("arch", "cores", "dev", "features", "hookscript", "hostname", "lock", "memory", "meta", "mp", "net",
+                  "onboot", "ostype", "parent", "rootfs", "startup", "swap", "template", "unprivileged", "unused")
+
+
+def is_passed_to_lxc(key: str) -> bool:
+    """Knows a few of the `lxc.` keys that a container's parser keeps."""
+    if key == "lxc.init.uid":
+        return pve.installed("pve-container") >= (6, 1, 0)
+    whole = ("lxc.apparmor.profile", "lxc.cap.drop", "lxc.hook.start", "lxc.idmap", "lxc.mount.entry")
+    return key in whole or key.startswith("lxc.cgroup2.")
+
 
 class Tool:
     def __init__(self, directory, lock, kind, ha):
@@ -37,16 +49,21 @@ class Tool:
             key, colon, value = line.partition(":")
             if line.startswith("#"):
                 notes.append(line)
-            elif key.startswith("lxc."):
-                raw.append(line)
-            elif colon and not self.is_dropped(key, value.strip()):
+            elif self.kind == "pct" and (of_lxc := re.fullmatch(r"(lxc\.[\w.-]+) *[:=] *(.*)", line)):
+                raw += [f"{of_lxc[1]}: {of_lxc[2]}"] if is_passed_to_lxc(of_lxc[1]) else []
+            elif colon and re.fullmatch(r"[a-z][a-z_-]*\d*", key) and not self.is_dropped(key, value.strip()):
                 conf[key] = value.strip()
         return notes, conf, raw, header.lstrip("\n") + others
 
     def is_dropped(self, key: str, value: str) -> bool:
-        """Knows two of the invalid values that a VM's parser drops. A container's keeps them."""
+        """Knows a few of the invalid values that a VM's parser drops. A container's keeps them."""
+        ends_in_snapstate = value.endswith(("snapstate: prepare", "snapstate: delete"))
+        if self.kind == "pct":
+            is_unknown = key.rstrip("0123456789") not in CONTAINER_KEYS
+            return ends_in_snapstate or (is_unknown and pve.installed("pve-container") >= (6, 1, 20))
         is_wrong_display = key == "vga" and value not in ("std", "serial0")
-        return self.kind == "qm" and (is_wrong_display or bool(re.search(r",size=\d+[kmgt]\b", value)))
+        is_swallowed = ends_in_snapstate and pve.installed("qemu-server") < (9, 2, 16)
+        return is_wrong_display or is_swallowed or bool(re.search(r",size=\d+[kmgt]\b", value))
 
     def save(self, vmid, notes, conf, raw, others):
         """Writes a config as Proxmox VE does: notes, sorted settings, then the other sections."""

@@ -22,7 +22,12 @@ ROOT = os.environ.get("RBD_PREFLIGHT_ROOT", "")
 if ROOT in ("", "/"):
     sys.exit("RBD_PREFLIGHT_ROOT is not set: this is a stand-in for tests, not Proxmox VE")
 
-OF_9_2: dict[str, tuple[int, ...]] = {"libpve-storage-perl": (9, 1, 7), "libpve-guest-common-perl": (6, 0, 2)}
+OF_9_2: dict[str, tuple[int, ...]] = {
+    "libpve-storage-perl": (9, 1, 7),
+    "libpve-guest-common-perl": (6, 0, 2),
+    "pve-container": (6, 1, 10),
+    "qemu-server": (9, 2, 6),
+}
 
 
 class Died(Exception):
