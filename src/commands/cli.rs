@@ -357,7 +357,7 @@ pub struct Attach {
     pub guests: GuestArguments,
     /// The storage for the snippet. It has to be a directory that every node has, even while Ceph
     /// is down. The default is `local`, or if that is disabled, another storage that is enabled on
-    /// all nodes and is not shared
+    /// all nodes, and is not shared, marked as a mount point, or only for backups
     #[arg(long, value_name = "STORAGE")]
     pub storage: Option<String>,
     /// Attach even if a node lacks the program or the snippet; without the snippet, attached guests

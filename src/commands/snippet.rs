@@ -56,7 +56,8 @@ impl ChosenStorage {
         let instead = match &default {
             Some(other) => format!("`--storage {other}` is a directory on every node."),
             None => format!(
-                "No directory storage is enabled on all nodes without being shared. {}.",
+                "No directory storage is a safe choice: each one is off on some node, is shared, \
+                    may be unmounted, or is only for backups. {}.",
                 Advice::EnableStorage { storage: LOCAL.to_owned() }.text()
             ),
         };

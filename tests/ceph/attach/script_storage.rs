@@ -87,6 +87,38 @@ fn without_such_a_storage_attach_stops_on_9_3_and_warns_before() {
 }
 
 #[test]
+fn a_disk_that_may_be_away_or_is_only_for_backups_is_used_only_if_it_is_named() {
+    for property in ["content backup", "is_mountpoint 1"] {
+        let disk = format!("dir: usb\n\tpath /mnt/usb\n\t{property}\n");
+        let tree = Tree::with_storages(&[LOCAL_OFF, &disk]);
+        for node in ["", "/pve2"] {
+            std::fs::create_dir_all(tree.path(&format!("{node}/mnt/usb"))).unwrap();
+            let mounted = "23 22 8:17 / /mnt/usb rw - ext4 /dev/sdb1 rw\n";
+            write(&tree.path(&format!("{node}/proc/self/mountinfo")), mounted);
+        }
+        tree.good("rbd-preflight", &["attach", "--snippet-only", "--yes"]);
+        assert!(!tree.path("/mnt/usb/snippets").exists(), "{property}");
+        let warned = tree.good("rbd-preflight", &["attach", "516", "--yes"]);
+        assert!(warned.stdout.contains("storage 'local' is disabled"), "{warned:#?}");
+        tree.storages(&[LOCAL_OFF, &disk, "\tdisable\n"]);
+        assert!(tree.starts("qm", "516"));
+
+        tree.storages(&[LOCAL_OFF, &disk]);
+        tree.upgrade_to_9_3();
+        let refused = tree.run("rbd-preflight", &["attach", "520", "--yes"]);
+        assert!(refused.code == 4 && tree.config(520) == "arch: amd64\n", "{refused:#?}");
+        let (_, remedy) = tree.script_finding("516");
+        for advice in [&refused.stdout, &remedy, &tree.run("rbd-preflight", &["doctor"]).stdout] {
+            assert!(advice.contains("pvesm set local") && !advice.contains("usb"), "{advice}");
+        }
+        tree.good("rbd-preflight", &["attach", "520", "--storage", "usb", "--yes"]);
+        assert!(tree.config(520).contains("usb:snippets/") && tree.starts("pct", "520"));
+        tree.follow(&remedy);
+        assert!(tree.starts("qm", "516"));
+    }
+}
+
+#[test]
 fn a_guest_that_is_attached_on_a_storage_that_is_off_gets_a_command_that_works() {
     let elsewhere = "btrfs: local-btrfs\n\tpath /var/lib/pve/local-btrfs\n\tnodes pve2\n\n";
     for (storage, later, cause) in [
