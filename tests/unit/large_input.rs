@@ -1,7 +1,10 @@
 //! The work grows in step with the input, and a file beyond its limit is refused.
 
 use crate::usage::Node;
+use crate::vectors::processor_time;
+use rbd_preflight::read::pve::claims::read_outlines;
 use rbd_preflight::settings::Settings;
+use rbd_preflight::sys::root::Root;
 use rbd_preflight::tools::doctor::settings_report::SettingsReport;
 use std::net::TcpListener;
 use std::process::Command;
@@ -67,6 +70,42 @@ fn finding_the_guests_to_start_takes_linear_work() {
         both < 5.0 * (few + tasks),
         "{few} s for guests, {tasks} s for tasks, {both} s for both"
     );
+}
+
+/// Returns the processor time that is spent on a guest with 50,000 such lines: by two looks of the
+/// service at the cluster, and by the commands that read a guest of their own node.
+fn seconds_for_lines(directory: &str, header: &str, line: &str) -> [f64; 2] {
+    let node = Node::new();
+    let lines = (0..50_000).map(|number| line.replace('N', &number.to_string()) + "\n");
+    let config = format!("{header}{}", lines.collect::<String>());
+    node.write(&format!("/etc/pve/nodes/pve1/{directory}/103.conf"), &config);
+    let root = Root::new(node.0.path());
+    let begun = processor_time();
+    let [first, second] = [(); 2].map(|()| read_outlines(&root).unwrap().remove(&103).unwrap());
+    assert_eq!(second.known().unwrap().new_drive(first.known().unwrap()), None);
+    let of_looks = (processor_time() - begun).as_secs_f64();
+    let commands = r#"TIMEFORMAT=%U; time { "$0" start --all --onboot; "$0" disks 103; }"#;
+    let mut bash = Command::new("bash");
+    bash.args(["-c", commands, env!("CARGO_BIN_EXE_rbd-preflight")]);
+    let output = bash.env("RBD_PREFLIGHT_ROOT", node.0.path()).env("LC_ALL", "C").output().unwrap();
+    let said = String::from_utf8(output.stderr).unwrap();
+    [of_looks, said.lines().last().unwrap().parse().unwrap()]
+}
+
+#[test]
+fn slots_that_cannot_exist_cost_no_more_than_other_lines() {
+    let usual = seconds_for_lines("qemu-server", "", "tags: a-tag-for-vm-103-N");
+    for (directory, header, line) in [
+        ("qemu-server", "", "hostpciN: 01:00"),
+        ("qemu-server", "", "scsiN: other:vm-103-N"),
+        ("qemu-server", "[PENDING]\n", "scsiN: other:vm-103-N"),
+        ("lxc", "", "mpN: other:vm-103-N,mp=/N"),
+        ("lxc", "", "devN: /dev/N"),
+    ] {
+        let taken = seconds_for_lines(directory, header, line);
+        let is_usual = taken.iter().zip(usual).all(|(taken, usual)| *taken < 3.0 * usual);
+        assert!(is_usual, "{header}{line}: {taken:?} s, against {usual:?} s");
+    }
 }
 
 /// Makes a sparse file of 8 GiB, and runs a command line with 2 GiB of memory. Returns its exit

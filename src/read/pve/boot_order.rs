@@ -26,7 +26,7 @@ pub(super) fn skips_disks(boot: &[u8], main: &GuestSection) -> Option<BootOrder>
         return None;
     }
     let disks: Vec<String> =
-        main.entries.iter().filter_map(|entry| disk(&entry.key, main)).collect();
+        main.last_of_each().into_iter().filter_map(|entry| disk(&entry.key, main)).collect();
     let is_there = |key: &&String| main.last(key).is_some();
     let mut there = order.iter().filter(is_there).peekable();
     let tries_only_others = there.peek().is_some() && there.all(|key| boots_nothing(key, main));
@@ -48,7 +48,7 @@ fn by_kind(boot: &str, main: &GuestSection) -> Option<Vec<String>> {
     if !kinds.contains('c') || !is_disk_slot(&disk) || main.last(&disk).is_some() {
         return None;
     }
-    let keys = || main.entries.iter().map(|entry| entry.key.clone());
+    let keys = || main.last_of_each().into_iter().map(|entry| entry.key.clone());
     let is_cdrom =
         |key: &String| drive(key, main).is_some_and(|it| it.cdrom && !is_cloudinit(it.file));
     let of_kind = |kind: char| -> Vec<String> {

@@ -64,7 +64,8 @@ fn read_outline(
     let mut outline = GuestOutline { node, starts_unattended, ..GuestOutline::default() };
     let pending = config.others.iter().filter(|section| section.kind == SectionKind::Pending);
     for section in pending.chain([&config.main]) {
-        outline.drives.extend(section.entries.iter().filter_map(|line| named_drive(kind, line)));
+        let lines = section.valid_of_each(kind);
+        outline.drives.extend(lines.filter_map(|line| named_drive(kind, line)));
         outline.pci_devices.extend(pci_devices(root, file, section)?);
     }
     Ok(outline)
@@ -133,7 +134,8 @@ fn pci_devices(
 ) -> Result<Vec<PciDevice>, Failure> {
     let mut devices = Vec::new();
     let keys = section.entries.iter().map(|line| line.key.as_str());
-    for key in BTreeSet::from_iter(keys.filter(|key| key.starts_with("hostpci"))) {
+    let is_pci = |key: &&str| key.trim_end_matches(|c: char| c.is_ascii_digit()) == "hostpci";
+    for key in BTreeSet::from_iter(keys.filter(is_pci)) {
         let Some(value) = section.setting(file.kind, key) else { continue };
         let addresses = exclusive_pci_addresses(root, &file.node, key, &lossy(value))?;
         devices.extend(addresses.iter().map(|address| PciDevice::at(address)));

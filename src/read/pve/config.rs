@@ -9,6 +9,7 @@ use crate::facts::pve::perl::{
 };
 use crate::read::pve::drive::{self, DriveOption, container_key, vm_key};
 use crate::read::pve::vm_setting::{rejection, vm_setting};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// A guest config, split into sections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +33,8 @@ pub struct GuestSection {
     pub line: usize,
     /// Its `key: value` lines in file order, including duplicate keys.
     pub entries: Vec<KeyValue>,
+    /// The lines that are left out of `entries`, because no release has a slot with their number.
+    pub impossible_slots: Vec<KeyValue>,
 }
 
 /// The kind of a section, as determined by its header.
@@ -60,9 +63,33 @@ pub struct KeyValue {
 }
 
 impl GuestSection {
+    fn new(kind: SectionKind, line: usize) -> Self {
+        Self { kind, line, entries: Vec::new(), impossible_slots: Vec::new() }
+    }
+
     /// Returns the last line with this key.
     pub fn last(&self, key: &str) -> Option<&KeyValue> {
         self.entries.iter().rfind(|entry| entry.key == key)
+    }
+
+    /// Returns the entries, keeping only the last line of a duplicated key.
+    pub(super) fn last_of_each(&self) -> Vec<&KeyValue> {
+        let mut seen = HashSet::new();
+        let latest_first = self.entries.iter().rev();
+        let mut last = Vec::from_iter(latest_first.filter(|entry| seen.insert(&entry.key)));
+        last.reverse();
+        last
+    }
+
+    /// Returns one line for each key: the last valid one, or else the first.
+    pub(super) fn valid_of_each(&self, kind: Kind) -> impl Iterator<Item = &KeyValue> {
+        let mut by_key = BTreeMap::new();
+        for entry in &self.entries {
+            if !by_key.contains_key(&entry.key) || passes_check(kind, entry) {
+                by_key.insert(&entry.key, entry);
+            }
+        }
+        by_key.into_values()
     }
 
     /// Returns a setting's effective value. If the key is duplicated the last line wins; for a VM,
@@ -124,21 +151,26 @@ impl GuestConfig {
         if let Some(entry) = gone.last() {
             let keys = lossy(&entry.value);
             let is_between = |c: char| [',', ';', '\0'].contains(&c) || c.is_ascii_whitespace();
-            let keys: Vec<&str> =
+            let keys: HashSet<&str> =
                 keys.split(is_between).map(|key| key.trim_start_matches('!')).collect();
-            self.main.entries.retain(|old| !keys.contains(&old.key.as_str()));
+            self.main.entries.retain(|old| !keys.contains(old.key.as_str()));
         }
+        let mut set_keys: HashSet<_> = self.main.entries.iter().map(|it| it.key.clone()).collect();
+        let mut applied_lines = HashMap::new();
         for new in set {
-            let is_set = self.main.entries.iter().any(|old| old.key == new.key);
             // Proxmox VE ignores an invalid line and keeps the current value.
-            if is_set && !passes_check(kind, &new) {
+            if set_keys.contains(&new.key) && !passes_check(kind, &new) {
                 continue;
             }
-            self.main.entries.retain(|old| old.key != new.key);
-            if !is_yet_to_be_created(kind, &new) {
+            applied_lines.insert(new.key.clone(), new.line);
+            if is_yet_to_be_created(kind, &new) {
+                set_keys.remove(&new.key);
+            } else {
+                set_keys.insert(new.key.clone());
                 self.main.entries.push(new);
             }
         }
+        self.main.entries.retain(|it| applied_lines.get(&it.key).is_none_or(|at| *at == it.line));
         self.main
     }
 }
@@ -170,9 +202,8 @@ fn passes_check(kind: Kind, entry: &KeyValue) -> bool {
 
 /// Parses a guest config into sections. `file` is only used in the notes.
 pub fn parse_config(kind: Kind, file: &str, bytes: &[u8]) -> GuestConfig {
-    let main = GuestSection { kind: SectionKind::Main, line: 0, entries: Vec::new() };
     let config = GuestConfig {
-        main,
+        main: GuestSection::new(SectionKind::Main, 0),
         others: Vec::new(),
         notes: Vec::new(),
         fatal: None,
@@ -185,8 +216,9 @@ pub fn parse_config(kind: Kind, file: &str, bytes: &[u8]) -> GuestConfig {
     note_duplicate_sections(file, &mut reader.config);
     // A disk that also has a valid line is not missing.
     let GuestConfig { main, notes, .. } = &mut reader.config;
+    let keys: HashSet<&String> = main.entries.iter().map(|entry| &entry.key).collect();
     for note in notes {
-        note.disk.take_if(|disk| main.entries.iter().any(|entry| entry.key == *disk));
+        note.disk.take_if(|disk| keys.contains(disk));
     }
     reader.config
 }
@@ -268,7 +300,11 @@ impl ConfigReader<'_> {
     fn entry(&mut self, entry: KeyValue) {
         self.lxc_key |= entry.key == "lxc";
         self.snapshots_key |= entry.key == "snapshots" && self.config.others.is_empty();
-        self.section().entries.push(entry);
+        if is_impossible_slot(&entry.key) {
+            self.section().impossible_slots.push(entry);
+        } else {
+            self.section().entries.push(entry);
+        }
     }
 
     /// Returns the section currently being parsed.
@@ -294,7 +330,7 @@ impl ConfigReader<'_> {
             self.config.notes.push(Note::new(self.file, number, text));
         }
         self.lxc_key = false;
-        self.config.others.push(GuestSection { kind, line: number, entries: Vec::new() });
+        self.config.others.push(GuestSection::new(kind, number));
     }
 
     fn dies(&mut self, number: usize, why: &str) {
@@ -308,9 +344,18 @@ impl ConfigReader<'_> {
     }
 }
 
+/// Whether a key ends in a number that is too high even for a future Proxmox VE. A guest's disks and
+/// devices are compared with each other, so their number needs a limit.
+fn is_impossible_slot(key: &str) -> bool {
+    /// Twice as many as a container has for mount points, which have the most.
+    const MOST_SLOTS: u32 = 512;
+    let digits = key.trim_start_matches(|c: char| !c.is_ascii_digit());
+    digits.len() > 3 || digits.parse().is_ok_and(|number: u32| number >= MOST_SLOTS)
+}
+
 /// Adds a note for each duplicate section. The last section with a name replaces earlier ones.
 fn note_duplicate_sections(file: &str, config: &mut GuestConfig) {
-    let mut seen = std::collections::HashSet::new();
+    let mut seen = HashSet::new();
     for section in &config.others {
         let name = match &section.kind {
             SectionKind::Pending => "(pending)",
@@ -531,6 +576,20 @@ mod tests {
                 assert_eq!(parse_config(kind, "f", not.as_bytes()).notes.len(), 1, "{not}");
             }
         }
+    }
+
+    #[test]
+    fn a_slot_that_no_release_can_have_is_no_entry() {
+        let text = "scsi31: a\nhostpci511: a\nhostpci512: a\nscsi0000: a\nmp99999999999: a";
+        assert_eq!(keys(Kind::Qemu, text), ["scsi31", "hostpci511"]);
+    }
+
+    #[test]
+    fn of_a_duplicated_key_the_last_or_the_last_valid_line_is_taken() {
+        let text = b"onboot: 0\nkvm: a\nonboot: 1\nonboot: a\nkvm: b\n";
+        let main = parse_config(Kind::Qemu, "f", text).main;
+        assert_eq!(Vec::from_iter(main.last_of_each().iter().map(|it| it.line)), [4, 5]);
+        assert_eq!(Vec::from_iter(main.valid_of_each(Kind::Qemu).map(|it| it.line)), [2, 3]);
     }
 
     #[test]

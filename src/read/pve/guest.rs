@@ -105,6 +105,7 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
     notes.extend(args_note(source, &main));
     notes.extend(unknown_key_notes(source.kind, source.file, storages, &main));
     notes.extend(lines.iter().filter_map(|line| line.note(source.file)));
+    notes.extend(main.impossible_slots.iter().filter_map(|entry| slot_note(source, entry)));
     notes.sort_by_key(|note| note.line);
     config::abridge_notes(&mut notes);
     let own: BTreeSet<&str> = lines.iter().filter_map(|line| Some(line.volume()?.0)).collect();
@@ -115,6 +116,7 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
     let of_vm = |key: &str| setting(key).filter(|_| source.kind == Kind::Qemu);
     let has_cloudinit =
         lines.iter().any(|line| line.trouble.is_none() && line.is_cloudinit_of(source));
+    let is_template = main.is_on(source.kind, "template");
     let parts = of_vm("cicustom").filter(|_| has_cloudinit).and_then(cicustom);
     let disks_on = |is_selected: &dyn Fn(&OtherStorage) -> bool| {
         lines.iter().filter_map(|line| line.disk_on(source, storages, is_selected)).collect()
@@ -125,7 +127,7 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
         node: source.node.to_owned(),
         name: setting(if source.kind == Kind::Qemu { "name" } else { "hostname" }).map(lossy),
         lock: setting("lock").map(lossy),
-        template: main.is_on(source.kind, "template"),
+        template: is_template,
         onboot: main.is_on(source.kind, "onboot"),
         hookscript: setting("hookscript").map(lossy),
         cicustom: parts.unwrap_or_default(),
@@ -150,10 +152,7 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
         disks: lines
             .iter()
             .filter_map(|line| line.disk(source, storages, fatal.clone()))
-            .map(|disk| Disk {
-                unopened: is_unopened(disk.role, main.is_on(source.kind, "template"), &of_vm),
-                ..disk
-            })
+            .map(|disk| Disk { unopened: is_unopened(disk.role, is_template, &of_vm), ..disk })
             .collect(),
         refusals: if fatal.is_none() { refusals(source, storages, &lines) } else { Vec::new() },
         storages_behind_mark: storages.behind_mark.clone(),
@@ -471,6 +470,20 @@ fn args_note(source: &ConfigSource<'_>, main: &GuestSection) -> Option<Note> {
     names_image.then(|| Note::new(source.file, args.line, text.to_owned()))
 }
 
+/// Returns a note if the line in a slot that cannot exist was meant to be a disk.
+fn slot_note(source: &ConfigSource<'_>, entry: &KeyValue) -> Option<Note> {
+    let option = match source.kind {
+        Kind::Qemu => vm_key(&entry.key),
+        Kind::Lxc => container_key(&entry.key),
+    };
+    if option == DriveOption::Other {
+        return None;
+    }
+    let dropped = Dropped::wrong("there is no such slot".to_owned());
+    let text = dropped.describe(&excerpt(entry.key.as_bytes()));
+    Some(Note { disk: Some(entry.key.clone()), ..Note::new(source.file, entry.line, text) })
+}
+
 /// Why PVE refuses the start before it opens a volume.
 ///
 /// For a VM, the checks of `PVE::QemuServer::get_current_vm_volumes` come first, then those of
@@ -692,12 +705,13 @@ mod tests {
     #[test]
     fn dropped_lines_stay_in_sight() {
         let guest = vm("scsi0: ceph:vm-1-a,future=1\nscsi1: ceph:vm-1-b,cache=bogus\n\
-            scsi99999999999: ceph:vm-1-c\nscsi2: ceph:junk,future=1\n");
+            scsi03: ceph:vm-1-c\nscsi2: ceph:junk,future=1\nscsi9999: ceph:vm-1-d\nport8080: a\n");
         let mut dropped = guest.disks.iter().map(|disk| disk.pve_drops.as_ref().unwrap());
         let unknown = dropped.clone().map(|dropped| dropped.unknown_option);
         assert_eq!(unknown.collect::<Vec<_>>(), [true, false, false]);
         assert_eq!(dropped.next().unwrap().why, "unknown option future");
-        assert_eq!(guest.notes.iter().map(|note| note.line).collect::<Vec<_>>(), [1, 2, 3, 4]);
+        assert_eq!(guest.notes.iter().map(|note| note.line).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
+        assert_eq!(guest.notes[4].disk.as_deref(), Some("scsi9999"));
         assert_eq!(guest.refusals, []);
         let config =
             b"scsi0: ceph:vm-1-a,future=1\nscsi1: ceph:vm-1-b\nscsi2: ceph:vm-1-c,size=x\n\

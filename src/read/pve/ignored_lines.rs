@@ -80,7 +80,7 @@ pub fn ignored_lines(root: &Root, kind: Kind, config: &[u8]) -> Vec<IgnoredLine>
         if !matches!(section.kind, SectionKind::Special(_)) {
             ignored.extend(dropped_values(kind, section));
             let unknown = section.entries.iter().filter(|entry| !is_known(kind, &entry.key));
-            unknown_keys.extend(unknown.map(|entry| entry.line));
+            unknown_keys.extend(unknown.chain(&section.impossible_slots).map(|entry| entry.line));
         }
     }
     let numbered = || (1..).zip(&lines);

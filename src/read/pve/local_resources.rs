@@ -108,7 +108,7 @@ pub fn needs(kind: Kind, config: &[u8], storages: &StorageConfig) -> Vec<Need> {
     if kind == Kind::Qemu {
         of_qemu(&main).for_each(|(key, what)| add(key, what));
     }
-    for entry in last_of_each(&main) {
+    for entry in main.last_of_each() {
         if let Some(what) = device(kind, &entry.key, &lossy(&entry.value)) {
             add(&entry.key, what);
         }
@@ -178,15 +178,6 @@ fn device(kind: Kind, key: &str, value: &str) -> Option<LocalResource> {
         }),
         _ => None,
     }
-}
-
-/// Returns the entries, keeping only the last line of a duplicated key.
-fn last_of_each(main: &GuestSection) -> impl Iterator<Item = &config::KeyValue> {
-    let last: BTreeMap<&str, usize> =
-        main.entries.iter().enumerate().map(|(index, entry)| (entry.key.as_str(), index)).collect();
-    let entries = main.entries.iter().enumerate();
-    let entries = entries.filter(move |(at, entry)| last.get(entry.key.as_str()) == Some(at));
-    entries.map(|(_, entry)| entry)
 }
 
 /// Returns `sockets` times `cores`, or `None` if neither is set.
