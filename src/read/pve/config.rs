@@ -7,8 +7,11 @@ use crate::facts::pve::config_types::{Kind, Note};
 use crate::facts::pve::perl::{
     self, PerlPattern, all_blank, boolean, excerpt, is_true, lossy, trim_end, trim_start,
 };
+use crate::facts::pve::version::Version;
 use crate::read::pve::drive::{self, DriveOption, container_key, vm_key};
+use crate::read::pve::packages::has_version;
 use crate::read::pve::vm_setting::{rejection, vm_setting};
+use crate::sys::root::Root;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// A guest config, split into sections.
@@ -136,6 +139,8 @@ pub(super) fn abridge_notes(notes: &mut Vec<Note>) {
 /// The key in the pending section that lists the settings to remove.
 pub(super) const DELETE: &str = "delete";
 
+const SNAPSTATE: &[u8] = b"snapstate:";
+
 impl GuestConfig {
     pub fn has_pending(&self) -> bool {
         self.others.iter().any(|section| section.kind == SectionKind::Pending)
@@ -202,6 +207,23 @@ fn passes_check(kind: Kind, entry: &KeyValue) -> bool {
 
 /// Parses a guest config into sections. `file` is only used in the notes.
 pub fn parse_config(kind: Kind, file: &str, bytes: &[u8]) -> GuestConfig {
+    parse_lines(kind, file, bytes, false)
+}
+
+/// Like [`parse_config`], but keeps a line that merely ends like a `snapstate` if the installed
+/// Proxmox VE is known to keep it.
+pub(super) fn parse_as_installed(root: &Root, kind: Kind, file: &str, bytes: &[u8]) -> GuestConfig {
+    /// The first version of qemu-server that looks for `snapstate` only at the start of a line.
+    const ANCHORS_SNAPSTATE: Version = [9, 2, 16];
+    let mut lines = bytes.split(|&byte| byte == b'\n');
+    // Few configs have such a line, and dpkg's database is large.
+    let anchors_snapstate = kind == Kind::Qemu
+        && lines.any(|line| is_snapstate(line) && !line.starts_with(SNAPSTATE))
+        && has_version(root, "qemu-server", ANCHORS_SNAPSTATE) == Ok(true);
+    parse_lines(kind, file, bytes, anchors_snapstate)
+}
+
+fn parse_lines(kind: Kind, file: &str, bytes: &[u8], anchors_snapstate: bool) -> GuestConfig {
     let config = GuestConfig {
         main: GuestSection::new(SectionKind::Main, 0),
         others: Vec::new(),
@@ -209,7 +231,14 @@ pub fn parse_config(kind: Kind, file: &str, bytes: &[u8]) -> GuestConfig {
         fatal: None,
         unfinished_snapshots: Vec::new(),
     };
-    let mut reader = ConfigReader { kind, file, config, snapshots_key: false, lxc_key: false };
+    let mut reader = ConfigReader {
+        kind,
+        file,
+        anchors_snapstate,
+        config,
+        snapshots_key: false,
+        lxc_key: false,
+    };
     for (number, line) in (1..).zip(bytes.split(|&byte| byte == b'\n')) {
         reader.line(number, line);
     }
@@ -227,7 +256,7 @@ enum ConfigLine<'a> {
     /// A blank line, a comment, a description: no setting.
     Nothing,
     Header(SectionKind),
-    /// `snapstate: prepare|delete` at the end of any line.
+    /// `snapstate: prepare|delete`, which may be at the end of another line.
     Snapstate,
     /// `delete: …`, which only the pending section may have.
     Delete(&'a [u8]),
@@ -241,6 +270,8 @@ enum ConfigLine<'a> {
 struct ConfigReader<'f> {
     kind: Kind,
     file: &'f str,
+    /// `snapstate` counts only at the start of a line.
+    anchors_snapstate: bool,
     config: GuestConfig,
     /// The main section has a key `snapshots`.
     snapshots_key: bool,
@@ -250,7 +281,7 @@ struct ConfigReader<'f> {
 
 impl ConfigReader<'_> {
     fn line(&mut self, number: usize, line: &[u8]) {
-        match classify_line(self.kind, line) {
+        match classify_line(self.kind, line, self.anchors_snapstate) {
             ConfigLine::Header(kind) => self.header(number, kind),
             _ if matches!(self.section().kind, SectionKind::Unknown(_)) => {}
             ConfigLine::Nothing => {}
@@ -289,7 +320,7 @@ impl ConfigReader<'_> {
     /// else, or at the end of another line, it makes Proxmox VE lose that line's setting.
     fn snapstate(&mut self, number: usize, line: &[u8]) {
         match &self.section().kind {
-            SectionKind::Snapshot(name) if line.starts_with(b"snapstate:") => {
+            SectionKind::Snapshot(name) if line.starts_with(SNAPSTATE) => {
                 let name = name.clone();
                 self.config.unfinished_snapshots.push(name);
             }
@@ -370,7 +401,7 @@ fn note_duplicate_sections(file: &str, config: &mut GuestConfig) {
 }
 
 /// Classifies a line, testing the cases in the same order as Proxmox VE.
-fn classify_line(kind: Kind, line: &[u8]) -> ConfigLine<'_> {
+fn classify_line(kind: Kind, line: &[u8], anchors_snapstate: bool) -> ConfigLine<'_> {
     if all_blank(line) {
         return ConfigLine::Nothing;
     }
@@ -395,7 +426,7 @@ fn classify_line(kind: Kind, line: &[u8]) -> ConfigLine<'_> {
     if setting(line, b"description").is_some() {
         return ConfigLine::Nothing;
     }
-    if is_snapstate(line) {
+    if is_snapstate(line) && (!anchors_snapstate || line.starts_with(SNAPSTATE)) {
         return ConfigLine::Snapstate;
     }
     if let Some(keys) = setting(line, b"delete") {
@@ -489,7 +520,7 @@ pub(super) fn raw_setting(line: &[u8]) -> Option<&[u8]> {
 fn is_snapstate(line: &[u8]) -> bool {
     let line = trim_end(line);
     let before = line.strip_suffix(b"prepare").or_else(|| line.strip_suffix(b"delete"));
-    before.is_some_and(|before| trim_end(before).ends_with(b"snapstate:"))
+    before.is_some_and(|before| trim_end(before).ends_with(SNAPSTATE))
 }
 
 /// Parses `key: value`. A key is a lowercase letter, then lowercase letters or `punctuation`, then

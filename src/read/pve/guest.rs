@@ -71,7 +71,7 @@ pub(super) fn config_for(
     start: WhichStart,
 ) -> GuestConfig {
     let GuestFile { vmid, kind, node, file } = file;
-    let mut config = config::parse_config(*kind, file, text);
+    let mut config = config::parse_as_installed(root, *kind, file, text);
     // Pending changes do not apply to a guest that is running, or may be running on another node.
     let is_here = || node_name(root).is_ok_and(|own| own == *node);
     let is_stopped = || is_here() && running(root, *kind, *vmid) == Reading::Known(false);

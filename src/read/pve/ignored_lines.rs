@@ -7,7 +7,8 @@ use crate::facts::pve::config_types::{Dropped, Kind};
 use crate::facts::pve::perl::{all_blank, lossy, trim_end};
 use crate::facts::pve::version::Version;
 use crate::read::pve::config::{
-    DELETE, GuestConfig, GuestSection, KeyValue, SectionKind, parse_config, raw_setting,
+    DELETE, GuestConfig, GuestSection, KeyValue, SectionKind, parse_as_installed, parse_config,
+    raw_setting,
 };
 use crate::read::pve::drive::{DriveOption, container_key, read_drive, vm_key};
 use crate::read::pve::packages::version_numbers;
@@ -20,7 +21,7 @@ use std::fmt;
 const KNOWN_FOR_VMS: Version = [9, 2, 26];
 const KNOWN_FOR_CONTAINERS: Version = [6, 1, 30];
 /// Up to this version, a container keeps a key that Proxmox VE does not know.
-const LAST_TO_KEEP_KEYS: Version = [6, 1, 10];
+const LAST_TO_KEEP_KEYS: Version = [6, 1, 19];
 
 /// A VM's other keys, without their numbers.
 const OF_VM: &str = "affinity agent amd-sev arch args audio bios boot bootdisk cicustom \
@@ -73,7 +74,7 @@ impl fmt::Display for IgnoredLine {
 /// Returns the ignored lines of all sections of a config, in order.
 pub fn ignored_lines(root: &Root, kind: Kind, config: &[u8]) -> Vec<IgnoredLine> {
     let lines: Vec<&[u8]> = config.split(|byte| *byte == b'\n').collect();
-    let parsed = parse_config(kind, "", config);
+    let parsed = parse_as_installed(root, kind, "", config);
     let mut ignored: BTreeMap<usize, bool> = BTreeMap::new();
     let mut unknown_keys = Vec::new();
     for section in [&parsed.main].into_iter().chain(&parsed.others) {
@@ -250,7 +251,7 @@ mod tests {
         let option = "scsi0: ceph:vm-1-disk-0,later=1";
         assert_eq!(ignored(Kind::Qemu, "9.2.26", option), [format!("{option}?")]);
         let container = "pins: 1\nlxc.sysctl.net.ipv4.ip_forward = 1\n";
-        assert_eq!(ignored(Kind::Lxc, "6.1.30", container), Vec::from_iter(container.lines()));
-        assert_eq!(ignored(Kind::Lxc, "6.1.10", container), ["lxc.sysctl.net.ipv4.ip_forward = 1"]);
+        assert_eq!(ignored(Kind::Lxc, "6.1.20", container), Vec::from_iter(container.lines()));
+        assert_eq!(ignored(Kind::Lxc, "6.1.19", container), ["lxc.sysctl.net.ipv4.ip_forward = 1"]);
     }
 }
