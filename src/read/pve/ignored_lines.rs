@@ -36,20 +36,27 @@ const OF_CONTAINER: &str = "arch cmode console cores cpulimit cpuunits debug dev
     features hookscript hostname lock memory meta nameserver net onboot ostype parent protection \
     searchdomain snaptime startup swap tags template timezone tty unprivileged unused";
 
-/// The second words of the `lxc.` keys that Proxmox VE passes on, old spellings included.
-const OF_LXC: &str = "aa_allow_incomplete aa_profile apparmor arch autodev cap cgroup cgroup2 \
-    console devtty devttydir environment group haltsignal hook id_map idmap include init init_cmd \
-    kmsg limit log logfile loglevel mount net network prlimit pts pty rebootsignal se_context \
-    seccomp selinux signal start stopsignal tty uts utsname";
+/// The `lxc.` keys that Proxmox VE keeps, without that prefix.
+const OF_LXC: &str = "apparmor.allow_incomplete apparmor.allow_nesting apparmor.profile \
+    apparmor.raw arch autodev cap.drop cap.keep console.logfile console.path devtty.dir \
+    environment environment.hooks environment.runtime group hook.autodev hook.clone hook.destroy \
+    hook.mount hook.post-stop hook.pre-mount hook.pre-start hook.start hook.stop hook.version \
+    idmap include init.cmd init.cwd init.gid init.groups init.uid kmsg log.file log.level \
+    mount.auto mount.entry mount.fstab pty.max rootfs.mount seccomp.notify.cookie \
+    seccomp.notify.proxy seccomp.profile selinux.context signal.halt signal.reboot signal.stop \
+    start.auto start.delay start.order sysctl.fs.mqueue sysctl.kernel.msgmax sysctl.kernel.msgmnb \
+    sysctl.kernel.msgmni sysctl.kernel.sem sysctl.kernel.shm_rmid_forced sysctl.kernel.shmall \
+    sysctl.kernel.shmmax sysctl.kernel.shmmni tty.max uts.name";
 
-/// The beginnings of the other ones.
-const OF_LXC_BEGINNINGS: [&str; 5] = [
-    "lxc.rootfs.mount",
-    "lxc.sysctl.fs.mqueue",
-    "lxc.sysctl.kernel.msg",
-    "lxc.sysctl.kernel.sem",
-    "lxc.sysctl.kernel.shm",
-];
+/// The spellings from before LXC 3.0, which it keeps too.
+const OF_OLD_LXC: &str = "aa_allow_incomplete aa_profile console devttydir haltsignal id_map \
+    init_cmd logfile loglevel mount network.flags network.hwaddr network.ipv4 \
+    network.ipv4.gateway network.ipv6 network.ipv6.gateway network.link network.mtu network.name \
+    network.script.down network.script.up network.type pts rebootsignal se_context seccomp \
+    stopsignal tty utsname";
+
+/// The groups of `lxc.` keys of which it keeps every one.
+const LXC_GROUPS: &str = "cgroup cgroup2 limit net prlimit";
 
 /// The most characters of a line that are shown.
 const LONGEST_LINE: usize = 1000;
@@ -187,8 +194,9 @@ fn is_known(kind: Kind, key: &str) -> bool {
 
 fn is_unknown_raw(line: &[u8]) -> bool {
     let Some(key) = raw_setting(line).map(lossy) else { return false };
-    !is_among(OF_LXC, key.split('.').nth(1).unwrap_or_default())
-        && !OF_LXC_BEGINNINGS.iter().any(|beginning| key.starts_with(beginning))
+    let name = key.trim_prefix("lxc.");
+    let is_of_group = name.split_once('.').is_some_and(|(group, _)| is_among(LXC_GROUPS, group));
+    !(is_of_group || is_among(OF_LXC, name) || is_among(OF_OLD_LXC, name))
 }
 
 #[cfg(test)]
@@ -242,6 +250,18 @@ mod tests {
             Vec::from_iter(vanished.iter().map(|it| (it.number, &*it.text))),
             [(4, "vga: big")]
         );
+    }
+
+    #[test]
+    fn a_key_of_lxc_counts_as_a_whole() {
+        let kept = "hook.start cap.drop mount aa_profile net.0.type prlimit.nofile cgroup.cpuset.cpus \
+            sysctl.kernel.shmmax environment.runtime";
+        let lost = "hook.start-host cap.add mount.entries net network.veth.pair rootfs.path \
+            sysctl.fs.mqueue.msg_max";
+        for name in kept.split(' ').chain(lost.split(' ')) {
+            let ignored = ignored(Kind::Lxc, "6.1.30", &format!("lxc.{name}: 1\n"));
+            assert_eq!(ignored.is_empty(), is_among(kept, name), "{name}");
+        }
     }
 
     #[test]
