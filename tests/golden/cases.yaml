@@ -166,7 +166,7 @@ cases:
   - name: storage-line-dropped
     survey: { guest: { notes: [ { storage: ceph-krbd, file: /etc/pve/storage.cfg, line: 12, text: "Proxmox VE ignores krbd of the storage ceph-krbd: `yes` is not valid" } ] } }
   - name: config-line-dropped
-    survey: { guest: { notes: [ { file: /etc/pve/nodes/pve1/qemu-server/516.conf, line: 9, text: "Proxmox VE ignores this line: it is not `key: value`: scsi2 ceph-krbd:vm-516-disk-2" } ] } }
+    survey: { guest: { notes: [ { file: /etc/pve/nodes/pve1/qemu-server/516.conf, line: 9, text: "Proxmox VE ignores this line (`scsi2`): it is not `key: value`" } ] } }
 
   # --------------------------------------------------------------------------------------------- the cluster, the keys
   - name: cluster-unreachable
@@ -1393,7 +1393,7 @@ cases:
     survey: { node: { beyond_disks: { lacks: [ { key: net0, kind: other, severity: warning, text: "bridge 'vmbr7' does not exist" } ] } } }
   - name: config-line-dropped-of-a-device
     finds: config-line-dropped
-    survey: { node: { beyond_disks: { lacks: [ { key: net0, kind: line-dropped, severity: warning, text: "line 7: bridge=`vmbr0 # uplink` is not the name of a bridge" } ] } } }
+    survey: { node: { beyond_disks: { lacks: [ { key: net0, kind: line-dropped, severity: warning, text: "line 7: the value of `bridge` is not the name of a bridge" } ] } } }
   - name: resource-missing-kvm
     finds: resource-missing
     survey: { node: { beyond_disks: { lacks: [ { key: kvm, kind: kvm, severity: blocker, text: there is no /dev/kvm } ] } } }
@@ -1758,8 +1758,8 @@ cases:
   - name: disk-dropped-perhaps
     finds: disk-dropped
     survey:
-      guest: { notes: [ { disk: scsi0, may_be_newer: true, file: /etc/pve/nodes/pve1/qemu-server/516.conf, line: 9, text: "Proxmox VE 9.2 ignores scsi0, but a newer one may accept it: aio=`newmode` is not one of native, threads, io_uring" } ] }
-      disks: { scsi0: { pve_drops: { why: "aio=`newmode` is not one of native, threads, io_uring", unknown_option: false, unknown_choice: true } } }
+      guest: { notes: [ { disk: scsi0, may_be_newer: true, file: /etc/pve/nodes/pve1/qemu-server/516.conf, line: 9, text: "Proxmox VE 9.2 ignores scsi0, but a newer one may accept it: the value of `aio` is not one of native, threads, io_uring" } ] }
+      disks: { scsi0: { pve_drops: { why: "the value of `aio` is not one of native, threads, io_uring", unknown_option: false, unknown_choice: true } } }
   - name: config-line-dropped-perhaps
     finds: config-line-dropped
     survey: { guest: { notes: [ { may_be_newer: true, file: /etc/pve/nodes/pve1/qemu-server/516.conf, line: 9, text: "Proxmox VE 9.2 ignores scsi0, but a newer one may accept it: unknown option future" } ] } }

@@ -1,7 +1,7 @@
-//! Masks cephx keys, so that they are never shown or stored.
+//! Masks cephx keys and cloud-init passwords, so that they are never shown or stored.
 //!
-//! [`masked`] is for text that is only quoted, and masks whatever may be a key. [`without_keys`] is
-//! for all of our own output, which has names and commands too, and masks only what is one.
+//! [`masked`] is for text that is only quoted, and masks whatever may be a secret. [`without_keys`]
+//! is for all of our own output, which has names and commands too, and masks only what is a key.
 //!
 //! Ceph prints the key of a keyring that it cannot read: `error setting modifier for [client.x]
 //! type=key val=AQ…: Malformed input` (`KeyRing::decode_plaintext`, on stderr of every tool; seen
@@ -11,9 +11,18 @@
 use regex::Regex;
 use std::sync::LazyLock;
 
-/// Patterns that match keys. The first capture group is the text to keep before the mask.
+/// Patterns that match secrets. The first capture group is the text to keep before the mask.
 static SECRETS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
+    // A character of base64, and its padding. Both may be escaped as in JSON or a URL.
+    let digit = r"(?:[A-Za-z0-9+/]|\\+/|(?:%|\\+u00)2[BFbf])";
+    let padding = r"(?:=|(?:%|\\+u00)3[Dd])*";
+    // A key's header ends with the length of its secret, which is 16 or 32 bytes. That identifies
+    // a key even if it has lost its beginning.
+    let length_and_secret = format!("[BRhx]AA{digit}{{22}}|[CSiy]AA{digit}{{43}}");
     [
+        &format!(r"(){digit}{{0,13}}(?:{length_and_secret})(?-u:\b){padding}"),
+        // Proxmox VE's own warnings quote a line that it cannot parse, too.
+        r#"((?i-u:cipassword)["']?[ \t]*[ \t:=][ \t]*).+"#,
         // Mask the rest of the line: in a malformed keyring, even the setting's name can be a key.
         r"(error setting modifier for \[[^\]\n]*\] ).*",
         r"(\bval *= *).*",
@@ -29,10 +38,10 @@ static SECRETS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
 /// Half the length of the shortest key. Its secret begins after 16 characters.
 const HALF_KEY: usize = 20;
 
-/// Returns quoted text with everything masked that may be a key, by its label or its form.
+/// Returns quoted text with everything masked that may be a secret, by its label or its form.
 pub fn masked(text: &str) -> String {
     // A start that only quotes a name need not compile the patterns.
-    if text.len() < HALF_KEY && !text.contains(['=', ':']) {
+    if text.len() < HALF_KEY && !text.contains(['=', ':', ' ', '\t']) {
         return text.to_owned();
     }
     let mask = |text: String, secret: &Regex| secret.replace_all(&text, "${1}***").into_owned();
@@ -99,7 +108,7 @@ mod tests {
 
     #[test]
     fn every_pattern_is_one() {
-        assert_eq!(SECRETS.len(), 4);
+        assert_eq!(SECRETS.len(), 6);
     }
 
     /// The first as 16.2.15 and 20.2.4 print them.
@@ -172,8 +181,35 @@ mod tests {
     }
 
     #[test]
+    fn a_key_that_is_escaped_or_lacks_its_beginning_is_masked() {
+        for key in [AES, AES256K] {
+            let key = key.replace("lpa", "l/+");
+            let escaped = |slash, plus, equals| {
+                key.replace('/', slash).replace('+', plus).replace('=', equals)
+            };
+            for form in [
+                &escaped(r"\/", "+", "="),
+                &escaped(r"\\/", r"\u002B", r"\u003d"),
+                &escaped("%2F", "%2b", "%3D"),
+                &key[1..],
+                key[5..].trim_end_matches('='),
+            ] {
+                assert_eq!(masked(&format!("CEPH='{form}' # a")), "CEPH='***' # a", "{form}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_password_of_cloud_init_is_masked_to_the_end_of_its_line() {
+        for label in [" cipassword: ", "cipassword=", "CIPassword ", "cipassword : "] {
+            assert_eq!(masked(&format!("{label}a b\nc")), format!("{label}***\nc"));
+        }
+    }
+
+    #[test]
     fn all_else_stays() {
         for text in [
+            "sshkeys: ssh-rsa%20AAAAB3NzaC1yc2EAAAADAQABAAABAQC7vbqajDhA0wLq0WmzpXo9kQe1Fz%20a",
             "scsi0 is ceph-secret:vm-1-disk-0",
             "secret:iso/WindowsServerInstaller.iso",
             "storage ceph-key: connection refused",

@@ -5,7 +5,7 @@
 
 use crate::facts::pve::config_types::{Kind, Note};
 use crate::facts::pve::perl::{
-    self, PerlPattern, all_blank, boolean, excerpt, is_true, lossy, trim_end, trim_start,
+    self, PerlPattern, all_blank, boolean, is_true, lossy, name_excerpt, trim_end, trim_start,
 };
 use crate::facts::pve::version::Version;
 use crate::read::pve::drive::{self, DriveOption, container_key, vm_key};
@@ -290,11 +290,11 @@ impl ConfigReader<'_> {
                 self.entry(KeyValue { line: number, key: DELETE.to_owned(), value: keys.to_vec() });
             }
             ConfigLine::Delete(_) => {
-                self.note(number, "Proxmox VE ignores `delete` outside the pending section", line)
+                self.note(number, "Proxmox VE ignores `delete` outside the pending section".into());
             }
             ConfigLine::Unparsable => {
-                let text = format!("Proxmox VE ignores this line: {}", why_unparsable(line));
-                self.note(number, &text, line);
+                let (key, why) = (key_in_parentheses(self.kind, line), why_unparsable(line));
+                self.note(number, format!("Proxmox VE ignores this line{key}: {why}"));
                 // Only lines of the main section affect the disks of the next start.
                 let disk = self.config.others.is_empty().then(|| meant_disk(self.kind, line));
                 if let Some(note) = self.config.notes.last_mut() {
@@ -324,7 +324,11 @@ impl ConfigReader<'_> {
                 let name = name.clone();
                 self.config.unfinished_snapshots.push(name);
             }
-            _ => self.note(number, "PVE takes this line for a snapshot's state", line),
+            _ => {
+                let key = key_in_parentheses(self.kind, line);
+                let text = format!("Proxmox VE takes this line{key} for a snapshot's state");
+                self.note(number, text);
+            }
         }
     }
 
@@ -356,9 +360,9 @@ impl ConfigReader<'_> {
             let text = format!(
                 "Proxmox VE skips the unknown section \
                 [{}]",
-                excerpt(name.as_bytes())
+                name_excerpt(name.as_bytes())
             );
-            self.config.notes.push(Note::new(self.file, number, text));
+            self.note(number, text);
         }
         self.lxc_key = false;
         self.config.others.push(GuestSection::new(kind, number));
@@ -369,14 +373,13 @@ impl ConfigReader<'_> {
         self.config.fatal.get_or_insert_with(|| Note::new(self.file, number, text));
     }
 
-    fn note(&mut self, number: usize, what: &str, line: &[u8]) {
-        let text = format!("{what}: {}", excerpt(line));
+    fn note(&mut self, number: usize, text: String) {
         self.config.notes.push(Note::new(self.file, number, text));
     }
 }
 
-/// Whether a key ends in a number that is too high even for a future Proxmox VE. A guest's disks and
-/// devices are compared with each other, so their number needs a limit.
+/// Whether a key ends in a number that is too high even for a future Proxmox VE. A guest's disks
+/// and devices are compared with each other, so their number needs a limit.
 fn is_impossible_slot(key: &str) -> bool {
     /// Twice as many as a container has for mount points, which have the most.
     const MOST_SLOTS: u32 = 512;
@@ -447,6 +450,20 @@ fn meant_disk(kind: Kind, line: &[u8]) -> Option<String> {
     };
     let names_a_volume = value.trim_start_matches([' ', '\t', ':', '=']).contains(':');
     (matches!(meant, DriveOption::Volume(..)) && names_a_volume).then(|| key.to_owned())
+}
+
+/// Returns the key that a line has or was meant to have, to follow the word "line" in a message.
+/// It is empty if the line has no key. The rest is never quoted, because it may be a secret.
+pub(super) fn key_in_parentheses(kind: Kind, line: &[u8]) -> String {
+    let text = lossy(line);
+    let text = text.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+    let rest = text.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "_-.".contains(c));
+    let key = text.trim_suffix(rest);
+    let has_separator = rest.trim_start().starts_with([':', '=']);
+    if key.is_empty() || !has_separator && meant_disk(kind, line).is_none() {
+        return String::new();
+    }
+    format!(" (`{}`)", name_excerpt(key.as_bytes()))
 }
 
 /// Explains why a line does not parse as `key: value`, even though it may look correct.
@@ -575,6 +592,21 @@ mod tests {
         ] {
             let notes = parse_config(Kind::Qemu, "f", format!("{line}\n").as_bytes()).notes;
             assert!(notes[0].text.contains(why), "{line}: {notes:?}");
+        }
+    }
+
+    #[test]
+    fn of_a_line_only_the_key_is_quoted() {
+        for (line, key) in [
+            ("\u{feff} cipassword : a", " (`cipassword`)"),
+            ("lxc.hook.start-host=a", " (`lxc.hook.start-host`)"),
+            ("scsi2 ceph:vm-1-disk-2", " (`scsi2`)"),
+            ("QBaWlpaWlpaWhAApaWlpaWlpaWlpaWlpaWlpQ==", " (`***`)"),
+            ("QBaWlpaWlpaWhAApaWlpa/lpaWlpaWlpaWlpQ==", ""),
+            ("correct horse battery", ""),
+            ("=a", ""),
+        ] {
+            assert_eq!(key_in_parentheses(Kind::Qemu, line.as_bytes()), key);
         }
     }
 

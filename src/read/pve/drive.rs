@@ -2,7 +2,6 @@
 //! (`PVE::QemuServer::Drive`, `PVE::LXC::Config`).
 
 use crate::facts::pve::config_types::Dropped;
-use crate::facts::pve::perl::excerpt;
 use crate::facts::pve::volume::split_volid;
 use crate::read::pve::drive_schema;
 use crate::read::pve::property::{Properties, Schema, parse};
@@ -155,7 +154,7 @@ pub(crate) fn read_drive(bus: Bus, value: &[u8]) -> DriveLine<'_> {
 /// Parses `vmstate`, which is a plain volume ID: commas have no special meaning.
 fn vmstate(value: &[u8]) -> DriveLine<'_> {
     let valid = split_volid(value).is_some() && !value.contains(&b'\r');
-    let rejected = (!valid).then(|| Dropped::wrong(format!("{} is not a volume", excerpt(value))));
+    let rejected = (!valid).then(|| Dropped::wrong("its value is not a volume".to_owned()));
     DriveLine {
         file: value,
         cdrom: false,

@@ -36,7 +36,7 @@ const FILE: Options = &[
 ];
 const IMAGE_FORMAT: Options =
     &[("format", property::ValueType::Enum(&["raw", "qcow", "qed", "qcow2", "vmdk", "cloop"]))];
-const SIZE: Options = &[("size", property::ValueType::Valid(is_size, "a size"))];
+const SIZE: Options = &[("size", property::ValueType::Valid(is_size, "a size such as 32G"))];
 const COMMON: Options = &[
     ("media", property::ValueType::Enum(&["cdrom", "disk"])),
     ("snapshot", property::ValueType::Boolean),

@@ -1,20 +1,21 @@
 //! Finds the lines of a guest's config that Proxmox VE ignores. `qm set` and `pct set` write the
-//! file anew without them.
+//! file anew without them. Such a line may hold a secret, so its value is quoted only once it is
+//! gone from the file.
 
 use crate::base::plain::plain;
 use crate::base::secret::masked;
 use crate::facts::pve::config_types::{Dropped, Kind};
-use crate::facts::pve::perl::{all_blank, lossy, trim_end};
+use crate::facts::pve::perl::{all_blank, is_blank, lossy, trim_end};
 use crate::facts::pve::version::Version;
 use crate::read::pve::config::{
-    DELETE, GuestConfig, GuestSection, KeyValue, SectionKind, parse_as_installed, parse_config,
-    raw_setting,
+    DELETE, GuestConfig, GuestSection, KeyValue, SectionKind, key_in_parentheses,
+    parse_as_installed, raw_setting,
 };
 use crate::read::pve::drive::{DriveOption, container_key, read_drive, vm_key};
 use crate::read::pve::packages::version_numbers;
 use crate::read::pve::vm_setting::{BOOLEANS, INTEGERS, NUMBERS, is_among, rejection};
 use crate::sys::root::Root;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 
 /// The versions of qemu-server and pve-container whose keys are listed here.
@@ -58,24 +59,30 @@ const OF_OLD_LXC: &str = "aa_allow_incomplete aa_profile console devttydir halts
 /// The groups of `lxc.` keys of which it keeps every one.
 const LXC_GROUPS: &str = "cgroup cgroup2 limit net prlimit";
 
-/// The most characters of a line that are shown.
-const LONGEST_LINE: usize = 1000;
-
 /// A line that is lost when Proxmox VE writes the config.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IgnoredLine {
     /// Its number, counted from 1.
     pub number: usize,
-    /// Its text, with any key masked.
-    pub text: String,
+    /// Its key, from [`key_in_parentheses`].
+    key: String,
     /// False if the installed Proxmox VE may be newer than this program knows, and accept it.
     pub is_certain: bool,
 }
 
 impl fmt::Display for IgnoredLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}, `{}`", self.number, self.text)
+        write!(f, "line {}{}", self.number, self.key)
     }
+}
+
+/// A line that a config has lost.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeletedLine {
+    /// The number that it had, counted from 1.
+    pub number: usize,
+    /// Its text, with Ceph keys and `cipassword` masked.
+    pub text: String,
 }
 
 /// Returns the ignored lines of all sections of a config, in order.
@@ -102,30 +109,52 @@ pub fn ignored_lines(root: &Root, kind: Kind, config: &[u8]) -> Vec<IgnoredLine>
     ignored.extend(unparsed(&parsed, lines.len()).map(|number| (number, true)));
     let line = |(number, is_certain): (usize, bool)| {
         let bytes = lines.get(number.checked_sub(1)?).filter(|line| !all_blank(line))?;
-        Some(IgnoredLine { number, text: shown(bytes), is_certain })
+        Some(IgnoredLine { number, key: key_in_parentheses(kind, bytes), is_certain })
     };
     ignored.into_iter().filter_map(line).collect()
 }
 
-/// Returns the settings that a config had `before` Proxmox VE wrote it, and lacks `after`. This
-/// also finds invalid values whose format is not known here.
-pub fn vanished_settings(kind: Kind, before: &[u8], after: &[u8]) -> Vec<IgnoredLine> {
-    /// Proxmox VE removes or renames these for other reasons.
-    const REWRITTEN: &str = "cdrom cores hookscript lock smp unused";
-    let [before, after] =
-        [before, after].map(|text| parse_config(kind, "", text).with_pending(kind));
-    let has_vanished = |entry: &&KeyValue| {
-        after.last(&entry.key).is_none() && !is_among(REWRITTEN, family(&entry.key))
-    };
-    let line = |entry: &KeyValue| {
-        let text = shown(&[entry.key.as_bytes(), b": ", &entry.value].concat());
-        IgnoredLine { number: entry.line, text, is_certain: true }
-    };
-    before.entries.iter().filter(has_vanished).map(line).collect()
+/// Returns the lines that a config had `before` Proxmox VE wrote it, and lacks `after`.
+pub fn deleted_lines(root: &Root, kind: Kind, before: &[u8], after: &[u8]) -> Vec<DeletedLine> {
+    let mut surplus: HashMap<Vec<&[u8]>, isize> = HashMap::new();
+    for (config, count) in [(before, 1), (after, -1)] {
+        for line in config.split(|byte| *byte == b'\n') {
+            *surplus.entry(sorted_words(line)).or_default() += count;
+        }
+    }
+    let mut suspects = vanished_settings(root, kind, before, after);
+    suspects.extend(ignored_lines(root, kind, before).iter().map(|line| line.number));
+    let mut deleted = Vec::new();
+    for (number, line) in (1..).zip(before.split(|byte| *byte == b'\n')) {
+        // Older versions know fewer of the `lxc.` keys than are listed here.
+        let is_suspect = suspects.contains(&number) || raw_setting(line).is_some();
+        if is_suspect && surplus.get(&sorted_words(line)).is_some_and(|count| *count > 0) {
+            deleted.push(DeletedLine { number, text: plain(&masked(&lossy(trim_end(line)))) });
+        }
+    }
+    deleted
 }
 
-fn shown(line: &[u8]) -> String {
-    plain(&masked(&lossy(trim_end(line)))).chars().take(LONGEST_LINE).collect()
+/// Returns what stays the same when Proxmox VE writes a line with its own separators, and with the
+/// options in its own order.
+fn sorted_words(line: &[u8]) -> Vec<&[u8]> {
+    let words = line.split(|byte| is_blank(*byte) || b":=,".contains(byte));
+    let mut words = Vec::from_iter(words.filter(|word| !word.is_empty()));
+    words.sort_unstable();
+    words
+}
+
+/// Returns the numbers of the lines whose keys are gone `after`. This finds invalid values whose
+/// format is not known here.
+fn vanished_settings(root: &Root, kind: Kind, before: &[u8], after: &[u8]) -> BTreeSet<usize> {
+    /// Proxmox VE removes or renames these for other reasons.
+    const REWRITTEN: &str = "cdrom cores env hookscript lock smp unused";
+    let [before, after] =
+        [before, after].map(|text| parse_as_installed(root, kind, "", text).with_pending(kind));
+    let kept: HashSet<&String> = after.entries.iter().map(|entry| &entry.key).collect();
+    let has_vanished =
+        |entry: &&KeyValue| !kept.contains(&entry.key) && !is_among(REWRITTEN, family(&entry.key));
+    before.entries.iter().filter(has_vanished).map(|entry| entry.line).collect()
 }
 
 /// Returns a key without its number.
@@ -210,7 +239,8 @@ mod tests {
         let status = package("qemu-server") + &package("pve-container");
         let (_directory, root) = tree(&[("/var/lib/dpkg/status", status)]);
         let lines = ignored_lines(&root, kind, config.as_bytes()).into_iter();
-        lines.map(|line| line.text + if line.is_certain { "" } else { "?" }).collect()
+        let text = |line: &IgnoredLine| config.lines().nth(line.number - 1).unwrap().to_owned();
+        lines.map(|line| text(&line) + if line.is_certain { "" } else { "?" }).collect()
     }
 
     #[test]
@@ -241,21 +271,35 @@ mod tests {
         assert_eq!(ignored(Kind::Lxc, "99.0.0", "GPU_RESET=1\n"), ["GPU_RESET=1"]);
     }
 
+    fn deleted(kind: Kind, before: &str, after: &str) -> Vec<String> {
+        let (_directory, root) = tree::<&str>(&[]);
+        let lines = deleted_lines(&root, kind, before.as_bytes(), after.as_bytes());
+        lines.into_iter().map(|line| format!("{} {}", line.number, line.text)).collect()
+    }
+
     #[test]
     fn a_setting_has_vanished_unless_proxmox_ve_had_a_reason() {
         let before =
-            "acpi: 1\nhookscript: a:snippets/b\nsmp: 2\nvga: big\n[PENDING]\ndelete: acpi\n";
-        let vanished = vanished_settings(Kind::Qemu, before.as_bytes(), b"sockets: 2\n");
-        assert_eq!(
-            Vec::from_iter(vanished.iter().map(|it| (it.number, &*it.text))),
-            [(4, "vga: big")]
-        );
+            "acpi: 1\nhookscript: ab:snippets/c\nsmp: 2\nvga: big\n[PENDING]\ndelete: acpi\n";
+        assert_eq!(deleted(Kind::Qemu, before, "sockets: 2\n"), ["4 vga: big"]);
+        assert_eq!(deleted(Kind::Lxc, "env: A=1\n", "lxc.environment.runtime: A=1\n"), [""; 0]);
+    }
+
+    #[test]
+    fn a_line_is_deleted_only_if_it_is_gone_in_every_spelling() {
+        let [before, after] = ["scsi0:ab:c,size=1G,later=1\n", "scsi0: ab:c,later=1,size=1G\n"];
+        assert_eq!(deleted(Kind::Qemu, before, after), [""; 0]);
+        let after = "cores: 4\n[old]\ncores: 2\n";
+        assert_eq!(deleted(Kind::Qemu, &format!("cores: 2\n{after}"), after), ["1 cores: 2"]);
+        let before = "lxc.idmap = u 0 1 1\n[old]\nlxc.init.uid = 33\n";
+        let after = "lxc.idmap: u 0 1 1\n\n[old]\n";
+        assert_eq!(deleted(Kind::Lxc, before, after), ["3 lxc.init.uid = 33"]);
     }
 
     #[test]
     fn a_key_of_lxc_counts_as_a_whole() {
-        let kept = "hook.start cap.drop mount aa_profile net.0.type prlimit.nofile cgroup.cpuset.cpus \
-            sysctl.kernel.shmmax environment.runtime";
+        let kept = "hook.start cap.drop mount aa_profile net.0.type prlimit.nofile \
+            cgroup.cpuset.cpus sysctl.kernel.shmmax environment.runtime";
         let lost = "hook.start-host cap.add mount.entries net network.veth.pair rootfs.path \
             sysctl.fs.mqueue.msg_max";
         for name in kept.split(' ').chain(lost.split(' ')) {

@@ -1,10 +1,11 @@
 //! Property strings (`file,key=value,…`) and the schemas they are checked against.
 //!
 //! Follows `PVE::JSONSchema::parse_property_string` and `check_prop`: one invalid option
-//! invalidates the whole string.
+//! invalidates the whole string. The reason names the option and never quotes a value, which may be
+//! a secret that was pasted in the wrong place.
 
 use crate::facts::pve::config_types::Dropped;
-use crate::facts::pve::perl::{PerlPattern, all_blank, boolean, excerpt, is_true};
+use crate::facts::pve::perl::{PerlPattern, all_blank, boolean, is_true, name_excerpt};
 use std::collections::HashSet;
 
 /// What a property string may hold.
@@ -69,7 +70,8 @@ impl<'v> Properties<'v> {
         if let Some(why) = &self.unknown_choice {
             return Some(Dropped::for_unknown_choice(why.clone()));
         }
-        let names: Vec<String> = self.unknown.iter().take(4).map(|name| excerpt(name)).collect();
+        let names: Vec<String> =
+            self.unknown.iter().take(4).map(|name| name_excerpt(name)).collect();
         let why = match &names[..] {
             [] => return None,
             [name] => format!("unknown option {name}"),
@@ -98,7 +100,7 @@ pub(crate) fn parse<'v>(schema: &Schema, text: &'v [u8]) -> Properties<'v> {
         match part.iter().position(|&byte| byte == b'=') {
             None => bare_part(schema, &mut found, part, std::mem::replace(&mut bare, true)),
             Some(at) if at == 0 || at + 1 == part.len() => {
-                found.complain(|| format!("an option without name or value: {}", excerpt(part)));
+                found.complain(|| "an option without a name or a value".to_owned());
             }
             Some(at) => option(schema, &mut found, &mut unknown, &part[..at], &part[at + 1..]),
         }
@@ -111,7 +113,7 @@ pub(crate) fn parse<'v>(schema: &Schema, text: &'v [u8]) -> Properties<'v> {
     for (key, value) in found.values.clone() {
         if let Some((_, of)) = schema.option(key.as_bytes()).filter(|(_, of)| !accepts(*of, value))
         {
-            let why = || format!("{key}=`{}` is not {}", excerpt(value), wanted(of));
+            let why = || format!("the value of `{key}` is not {}", wanted(of));
             if may_be_new_choice(of, value) {
                 found.unknown_choice.get_or_insert_with(why);
             } else {
@@ -125,7 +127,7 @@ pub(crate) fn parse<'v>(schema: &Schema, text: &'v [u8]) -> Properties<'v> {
 /// Handles a part without `=`. To Perl, an earlier value of `0` counts as unset.
 fn bare_part<'v>(schema: &Schema, found: &mut Properties<'v>, part: &'v [u8], is_duplicate: bool) {
     if is_duplicate || found.is_true(schema.default_key) {
-        return found.complain(|| format!("a second {}: {}", schema.default_key, excerpt(part)));
+        return found.complain(|| format!("a second {}", schema.default_key));
     }
     found.set(schema.default_key, part);
 }
@@ -144,14 +146,14 @@ fn option<'v>(
         }
         Some((name, _)) => (name, value),
         None if LEGACY.contains(&key) => {
-            return found.complain(|| format!("the legacy option {}", excerpt(key)));
+            return found.complain(|| format!("the legacy option {}", name_excerpt(key)));
         }
         // Invalid in every release. Whitespace around the name counts as part of it.
         None if !is_name(key) => {
-            return found.complain(|| format!("no option is called `{}`", excerpt(key)));
+            return found.complain(|| format!("no option is called `{}`", name_excerpt(key)));
         }
         None if unknown.insert(key) => return found.unknown.push(key),
-        None => return found.complain(|| format!("option {} twice", excerpt(key))),
+        None => return found.complain(|| format!("option {} twice", name_excerpt(key))),
     };
     match found.get(key) {
         Some(_) => found.complain(|| format!("option {key} twice")),
@@ -255,7 +257,7 @@ mod tests {
             ("X ,size=8G", "X ", None),
             ("X, size=8G", "X", Some("no option is called ` size`")),
             ("file=0,X", "X", None),
-            ("0,X", "0", Some("a second file: X")),
+            ("0,X", "0", Some("a second file")),
         ] {
             let found = parse(&SCHEMA, text.as_bytes());
             assert_eq!(found.get("file"), Some(file.as_bytes()), "{text}");

@@ -6,7 +6,8 @@ use crate::base::reading::Failure;
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::pve::config_types::{Dropped, Note};
 use crate::facts::pve::perl::{
-    PerlPattern, excerpt, is_blank, leading_digits, lossy, split_list, trim_end, trim_start,
+    LONGEST_NAME, PerlPattern, excerpt, is_blank, leading_digits, lossy, split_list, trim_end,
+    trim_start,
 };
 use crate::facts::pve::storage::{DroppedLine, RbdStorage};
 use crate::facts::pve::volume::{is_lvm_name, is_storage_id};
@@ -329,8 +330,6 @@ fn add_ignored_lines(config: &mut StorageConfig, bytes: &[u8]) {
 /// Quotes a line that Proxmox VE ignores. Its value may be a key in any encoding, so it is only
 /// shown for a header and for the properties that hold no secret.
 fn shown_line(line: &[u8]) -> String {
-    /// No property has a longer name, and no key is shorter.
-    const LONGEST_NAME: usize = 32;
     let (name, value) = property_meant(line);
     let is_known = RBD_PROPERTIES.split(' ').any(|known| known == name && known != "keyring");
     if is_known || header_meant(line).is_some() {

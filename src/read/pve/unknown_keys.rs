@@ -1,7 +1,7 @@
 //! Notes RBD volumes under config keys that we do not know, such as a bus of a newer Proxmox VE.
 
 use crate::facts::pve::config_types::{Kind, Note};
-use crate::facts::pve::perl::excerpt;
+use crate::facts::pve::perl::{excerpt, name_excerpt};
 use crate::facts::pve::volume::split_volid;
 use crate::read::pve::config::{GuestSection, KeyValue};
 use crate::read::pve::drive::{DriveOption, container_key, vm_key};
@@ -21,7 +21,7 @@ pub(super) fn unknown_key_notes(
         let text = format!(
             "{} is not checked, because Proxmox VE 9.2 has no disk named {}",
             excerpt(volid),
-            excerpt(entry.key.as_bytes())
+            name_excerpt(entry.key.as_bytes())
         );
         Some(Note::new(file, entry.line, text))
     };

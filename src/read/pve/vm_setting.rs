@@ -1,7 +1,7 @@
 //! Validates VM settings like Proxmox VE, which treats an invalid setting as unset.
 
 use crate::facts::pve::config_types::{Dropped, Kind};
-use crate::facts::pve::perl::{all_blank, boolean, excerpt, lossy, split_list};
+use crate::facts::pve::perl::{all_blank, boolean, lossy, split_list};
 use crate::facts::pve::volume::split_volid;
 use crate::read::pve::drive::{DriveOption, vm_key};
 use crate::read::pve::hosts::is_dns_name;
@@ -37,7 +37,7 @@ pub(super) fn vm_setting<'v>(key: &str, value: &'v [u8]) -> Option<&'v [u8]> {
 pub(super) fn rejection(kind: Kind, key: &str, value: &[u8]) -> Option<Dropped> {
     let by = |schema| property::parse(schema, value).rejected();
     let unless = |is_valid: bool, wanted: &str| {
-        (!is_valid).then(|| Dropped::wrong(format!("`{}` is not {wanted}", excerpt(value))))
+        (!is_valid).then(|| Dropped::wrong(format!("its value is not {wanted}")))
     };
     match key {
         _ if kind == Kind::Lxc => resource_lines::rejection(kind, key, value),

@@ -5,8 +5,9 @@ use crate::change::steps::attach_step::AttachStep;
 use crate::facts::pve::our_snippet::ours;
 use crate::journal::new_run_id;
 use crate::rbd::findings::Advice;
-use crate::read::pve::ignored_lines::vanished_settings;
+use crate::read::pve::ignored_lines::{DeletedLine, deleted_lines};
 use crate::read::pve::load::load;
+use crate::read::pve::node::find_guest;
 use crate::read::pve::werror::WerrorSetting;
 use crate::sys::process::Failed;
 use crate::sys::root::Root;
@@ -15,6 +16,7 @@ use crate::tools::attach::plan::{AttachFacts, with_own_script};
 use crate::tools::attach::read::read_config;
 use crate::tools::attach::report::{AttachOutcome, AttachRow};
 use anyhow::{Result, bail};
+use std::collections::HashSet;
 
 /// Changes a guest, verifies its config, and puts the result into its `row`.
 pub fn apply_steps(root: &Root, steps: &[AttachStep], done: &str, row: &mut AttachRow) {
@@ -24,19 +26,30 @@ pub fn apply_steps(root: &Root, steps: &[AttachStep], done: &str, row: &mut Atta
     match result.and_then(|()| verify(root, facts, steps)) {
         Ok(own_script) => {
             row.outcome = AttachOutcome::Done;
-            row.text = describe(done, steps, own_script.as_deref())
-                + &unforeseen_losses(root, facts, &before);
+            row.text = describe(done, steps, own_script.as_deref());
         }
         Err(error) => (row.outcome, row.text) = failure(&error),
     }
+    // A step that has failed, or an earlier one, may have written the config all the same.
+    row.losses = losses(root, facts, &before);
 }
 
-/// Names the settings that the guest's config has lost since `before`, unless a warning has.
-fn unforeseen_losses(root: &Root, facts: &AttachFacts, before: &[u8]) -> String {
-    let Ok(after) = read_config(root, facts.vmid) else { return String::new() };
-    let mut lost = vanished_settings(facts.kind, before, &after);
-    lost.retain(|line| facts.ignored_lines.iter().all(|named| named.number != line.number));
-    lost.iter().map(|line| format!("; Proxmox VE has deleted the invalid {line}")).collect()
+/// Quotes each line that the guest's config has lost since `before`, so that it can be put back.
+fn losses(root: &Root, facts: &AttachFacts, before: &[u8]) -> Vec<String> {
+    let file = find_guest(root, facts.vmid).ok().flatten();
+    let (has, lines) = match file.and_then(|file| file.read(root).ok()) {
+        Some(after) => ("has", deleted_lines(root, facts.kind, before, &after)),
+        None => {
+            let ignored: HashSet<usize> = facts.ignored_lines.iter().map(|it| it.number).collect();
+            let mut lines = deleted_lines(root, facts.kind, before, b"");
+            lines.retain(|line| ignored.contains(&line.number));
+            ("may have", lines)
+        }
+    };
+    let note = |DeletedLine { number, text }| {
+        format!("Guest {}: Proxmox VE {has} deleted line {number}, `{text}`", facts.vmid)
+    };
+    lines.into_iter().map(note).collect()
 }
 
 /// Checks that the config was changed as planned, and returns the guest's own script, if any.

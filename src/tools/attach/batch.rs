@@ -297,6 +297,7 @@ impl AttachBatch {
                 apply_steps(root, steps, self.done, row);
             }
         });
+        self.report.notes.extend(self.report.guests.iter().flat_map(|row| row.losses.clone()));
     }
 }
 

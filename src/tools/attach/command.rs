@@ -172,8 +172,8 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
     }
     batch.elsewhere(here.count_attached_others(), "detach");
     batch.describe_plan();
-    batch.report.notes.extend(lost_line_warnings(&batch.guests));
     let other_notes = batch.report.notes.len();
+    batch.report.notes.extend(lost_line_warnings(&batch.guests));
     let mut asks = false;
     if options.manner.dry_run || !options.manner.yes {
         let due = DueRestorations::read(root, batch.without_hook(&own));
@@ -184,6 +184,7 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
         return Ok(batch.report.show_script(&options.manner, &|vmid| format!("detach {vmid}")));
     }
     batch.confirm(&options.manner, asks)?;
+    let notes_of_plan = other_notes..batch.report.notes.len();
     // Record first, so that the timer never mistakes a detached guest for a new one.
     record_guests(root, &own);
     batch.carry_out(root);
@@ -191,7 +192,7 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
     if options.manner.yes || asks || batch.report.has(AttachOutcome::Done) {
         // Read them now, since a stop could add the option for as long as the guest had the hook.
         let due = DueRestorations::read(root, batch.without_hook(&own));
-        batch.report.notes.truncate(other_notes);
+        batch.report.notes.drain(notes_of_plan);
         restored = due.carry_out(root, &mut batch.report.notes);
     }
     let exit = batch.report.show(&options.manner);

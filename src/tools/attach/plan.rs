@@ -222,8 +222,9 @@ pub fn keep_ignored_lines(decision: AttachDecision, facts: &AttachFacts) -> Atta
         return decision;
     }
     AttachDecision::Refuse(format!(
-        "`{} set` would delete lines of its config that Proxmox VE ignores: {}. Correct them, or \
-            put `#` before them, which keeps them among the guest's notes",
+        "`{} set` would delete lines of its config that Proxmox VE ignores: {}. Correct or remove \
+            them. A line that holds no secret can also stay among the guest's notes, with `#` \
+            before it",
         facts.kind.tool(),
         named_lines(&lost)
     ))

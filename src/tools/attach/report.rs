@@ -43,6 +43,9 @@ pub struct AttachRow {
     /// The equivalent shell commands.
     #[serde(serialize_with = "serialize_commands")]
     pub commands: Vec<String>,
+    /// A note for each line that the change has deleted from its config.
+    #[serde(skip)]
+    pub losses: Vec<String>,
 }
 
 impl AttachRow {
@@ -62,7 +65,7 @@ impl AttachRow {
             AttachDecision::Refuse(why) => (AttachOutcome::Refused, why.clone(), &[][..]),
         };
         let commands = steps.iter().map(|step| step.line(facts.kind, facts.vmid)).collect();
-        Self { guest: facts.clone(), outcome, text, commands }
+        Self { guest: facts.clone(), outcome, text, commands, losses: Vec::new() }
     }
 }
 

@@ -69,6 +69,16 @@ pub fn excerpt(bytes: &[u8]) -> String {
     short
 }
 
+/// No word in the name of a setting or an option is longer, and no Ceph key is shorter.
+pub const LONGEST_NAME: usize = 32;
+
+/// Like [`excerpt`], for the name of a setting or an option. What stands in its place may be a Ceph
+/// key in any encoding.
+pub fn name_excerpt(name: &[u8]) -> String {
+    let is_name = name.split(|byte| *byte == b'.').all(|word| word.len() <= LONGEST_NAME);
+    if is_name { excerpt(name) } else { "***".to_owned() }
+}
+
 /// Whether Perl considers a string true: neither empty nor `0`.
 pub fn is_true(bytes: &[u8]) -> bool {
     !matches!(bytes, b"" | b"0")
@@ -137,6 +147,14 @@ mod tests {
         let before = "-".repeat(61);
         let line = format!("{before}AQBaWlpaWlpaWhAApaWlpaWlpaWlpaWlpaWlpQ==");
         assert_eq!(excerpt(line.as_bytes()), format!("{before}***"));
+    }
+
+    #[test]
+    fn a_name_is_shown_unless_it_is_as_long_as_a_key() {
+        let long = "lxc.sysctl.net.ipv4.ip_unprivileged_port_start";
+        assert_eq!(name_excerpt(long.as_bytes()), long);
+        assert_eq!(name_excerpt(&[b'x'; LONGEST_NAME]).len(), LONGEST_NAME);
+        assert_eq!(name_excerpt(&[b'x'; LONGEST_NAME + 1]), "***");
     }
 
     #[test]
