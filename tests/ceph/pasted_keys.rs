@@ -50,9 +50,12 @@ const FILES_OF_CEPH: &[File] = &[
     ("/etc/pve/priv/ceph/far.keyring", "[client.KEY]\n", "key = KEY"),
 ];
 
-const OTHER_FILES: &[File] = &[
+const FILES_OF_SETTINGS: &[File] = &[
     ("/etc/pve/rbd-preflight.yaml", "", SETTINGS),
     ("/etc/rbd-preflight/config.yaml", "", "KEY\nkey: KEY\non_error: KEY"),
+];
+
+const OTHER_FILES: &[File] = &[
     ("/etc/pve/ha/resources.cfg", "vm: VMID\n", "KEY\n\tkey KEY\n\tstate KEY\n\tgroup KEY"),
     ("/etc/pve/ha/groups.cfg", "group: a\n", "KEY\n\tnodes KEY\ngroup: KEY"),
     (
@@ -122,14 +125,15 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns the output of some commands, followed by the tool's own files. That leaves out its copy
-/// of the last valid settings, which it reads in place of a broken file and never shows.
-fn run_and_collect(node: &Node, commands: &str) -> String {
+/// Returns the output of some commands, followed by the tool's own files, except those whose names
+/// begin with `exempt`.
+fn run_and_collect(node: &Node, commands: &str, exempt: Option<&str>) -> String {
     let ran = paste(node, &format!("{WITHOUT_DNS}\n{commands}"));
     let mut text = ran.stdout + &ran.stderr;
     for directory in ["/run/rbd-preflight", "/var/lib/rbd-preflight", "/etc/pve/rbd-preflight"] {
         for file in files_below(&node.path(directory)) {
-            if !file.file_name().unwrap().to_str().unwrap().starts_with("valid-") {
+            let name = file.file_name().unwrap().to_str().unwrap();
+            if exempt.is_none_or(|exempt| !name.starts_with(exempt)) {
                 let content = String::from_utf8_lossy(&std::fs::read(&file).unwrap()).into_owned();
                 text += &format!("\n{}: {content}", file.display());
             }
@@ -163,20 +167,26 @@ fn node_with_vm() -> (Node, u32) {
 
 #[test]
 fn a_key_in_a_storage_or_a_guest_is_in_no_output_and_in_no_file_of_the_tool() {
-    assert_no_leak_from(STORAGES_AND_GUESTS);
+    assert_no_leak_from(STORAGES_AND_GUESTS, None);
 }
 
 #[test]
 fn a_key_in_a_file_of_ceph_is_in_no_output_and_in_no_file_of_the_tool() {
-    assert_no_leak_from(FILES_OF_CEPH);
+    assert_no_leak_from(FILES_OF_CEPH, None);
+}
+
+/// The tool reads its copy of the last valid settings in place of a broken file. It never shows it.
+#[test]
+fn a_key_in_the_settings_is_in_no_output_and_in_no_file_but_their_copy() {
+    assert_no_leak_from(FILES_OF_SETTINGS, Some("valid-"));
 }
 
 #[test]
 fn a_key_in_any_other_file_is_in_no_output_and_in_no_file_of_the_tool() {
-    assert_no_leak_from(OTHER_FILES);
+    assert_no_leak_from(OTHER_FILES, None);
 }
 
-fn assert_no_leak_from(files: &[File]) {
+fn assert_no_leak_from(files: &[File], exempt: Option<&str>) {
     let (node, vmid) = node_with_vm();
     let of_vm = |text: &str| text.replace("VMID", &vmid.to_string());
     node.append(&of_vm(VM_CONFIG), "hostpci1: mapping=gpu\n");
@@ -196,7 +206,7 @@ fn assert_no_leak_from(files: &[File]) {
             let text = of_vm(&format!("{usual}{section}{line}\n# KEY\n"));
             let text = text.replace("PAD", &"x".repeat(45 + dice.below(15))).replace("KEY", &key);
             node.write(&file, &text);
-            let all = run_and_collect(&node, &of_vm(COMMANDS));
+            let all = run_and_collect(&node, &of_vm(COMMANDS), exempt);
             assert!(all.contains("called with: --log debug leave"), "{file}, {line:?}: {all}");
             if let Some(leak) = line_with_secret(&all, &key) {
                 leaks.push(format!("{file}, {line:?}: {leak:.300}"));
@@ -217,7 +227,7 @@ fn a_key_in_place_of_a_keyring_is_not_in_the_journal() {
     // Without its padding, the key is a path at which QEMU finds nothing.
     node.append("/etc/pve/ceph.conf", &format!("\tkeyring = /{}\n", key.trim_end_matches('=')));
     let commands = "rbd-preflight keys repair shop --yes; rbd-preflight history --json";
-    let all = run_and_collect(&node, commands);
+    let all = run_and_collect(&node, commands, None);
     assert_eq!(node.journal().last().unwrap()["result"]["result"], "done", "{all}");
     assert_eq!(line_with_secret(&all, &key), None);
 }
@@ -239,7 +249,7 @@ fn a_key_is_in_no_mail_of_the_watcher() {
         trap 'kill $!' EXIT
         until [ -e /root/mail ]; do sleep 0.1; done
         cat /root/mail /root/metrics";
-    let all = run_and_collect(&node, commands);
+    let all = run_and_collect(&node, commands, None);
     let mail = std::fs::read_to_string(node.path("/root/mail")).unwrap();
     assert_eq!(line_with_secret(&all, &key), None);
     assert!(mail.contains("client.***"), "{mail}");
