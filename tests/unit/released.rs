@@ -7,6 +7,7 @@ use rbd_preflight::commands::cli::Cli;
 use rbd_preflight::journal::Journal;
 use rbd_preflight::journal::deferred_starts::{read_ledger, read_notes, read_request};
 use rbd_preflight::journal::runs::runs;
+use rbd_preflight::journal::script_success::read_success;
 use rbd_preflight::rbd::findings::guard::STILL_ADVISED;
 use rbd_preflight::read::settings::load_settings;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, Settings};
@@ -189,6 +190,7 @@ fn every_ledger_opens_whole_with_its_notes_and_its_request() {
         let opened = serde_json::json!({
             "late-start-ledger.json": read_ledger(&root).unwrap(),
             "late-start-request.json": read_request(&root).unwrap(),
+            "pre-start,101": read_success(&root, 101),
             "put-off,101": { "note": read_notes(&root).unwrap()[&101] },
         });
         let mut lost = Vec::new();

@@ -65,7 +65,8 @@ pub enum OwnScriptRun {
 pub struct ScriptSuccess {
     /// The script's volume ID.
     pub script: String,
-    /// When the script began, since the boot.
+    /// When the script began, since the boot. The records of release 0.3.7 do not have it.
+    #[serde(default)]
     pub began: Duration,
     /// When the script ended, since the boot.
     pub at: Duration,
