@@ -1,4 +1,4 @@
-# A tag such as `v0.4.0` makes a release: the package, its checksum, and its part of CHANGELOG.md.
+# A tag such as `v0.5.0` makes a release: the package, its checksum, and its part of CHANGELOG.md.
 # It needs the tests of each change, and those of the package. The longer jobs of the release gate
 # come before the tag (CONTRIBUTING.md).
 name: release

@@ -7,7 +7,7 @@ nodes:
   vars:
     ansible_user: root
     # Built by packaging/build-deb; a path on this machine, seen from the playbooks.
-    rbd_preflight_deb: ../../target/debian/rbd-preflight_0.4.0_amd64.deb
+    rbd_preflight_deb: ../../target/debian/rbd-preflight_0.5.0_amd64.deb
     # The storage for the snippet: a directory that every node has, even while Ceph is down.
     # Empty for the one that `rbd-preflight attach` chooses, which is usually local.
     rbd_preflight_storage: ""

@@ -276,7 +276,7 @@ fn a_script_runs_once_although_a_dead_client_still_has_its_watch() {
 
 /// The files are those that release 0.3.8 leaves in /run when it is upgraded during a boot.
 #[test]
-fn a_start_that_the_last_release_has_deferred_is_made_and_runs_the_script() {
+fn a_start_that_an_earlier_release_has_deferred_is_made_and_runs_the_script() {
     let mut boot = Boot::on(Lab::shared());
     let vmid = boot.guest_with_script("order=1,up=0", "");
     boot.task("startall", "", "TASK OK\n");
