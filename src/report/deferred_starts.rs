@@ -463,6 +463,16 @@ mod tests {
     }
 
     #[test]
+    fn no_name_in_the_notice_controls_a_terminal() {
+        let name = "a\x1b[2J\rb";
+        let sign = PersonSign::WebTask { user: name.to_owned(), node: name.to_owned() };
+        let why = CloseReason::LeftToPerson { sign, after: Duration::from_mins(5) };
+        let status = BootStatus { down: [(101, Some(why))].into(), ..BootStatus::default() };
+        let notice = left_to_person_notice(name, &status);
+        assert!(notice.contains("Guest 101") && !notice.contains(['\x1b', '\r']), "{notice:?}");
+    }
+
+    #[test]
     fn what_is_missing_is_named_where_it_is_known() {
         let detail = "1 of 3 monitors answer, but 10.0.0.12:3300 does not; storage ceph: error 110";
         let missing = "1 of 3 monitors answer, but 10.0.0.12:3300 does not";
