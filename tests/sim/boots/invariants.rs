@@ -303,6 +303,7 @@ impl Machine {
     pub fn record_person_episode(&mut self, request: &PersonRequest) {
         let PersonRequest { at, ref vmids, time } = *request;
         self.last_request = Some((at, time.end));
+        self.unread_request.clone_from(vmids);
         for vmid in vmids {
             let Guest { history, has_process, .. } = self.guest(*vmid);
             // A start that has just launched the guest may still have its task.
@@ -478,6 +479,10 @@ impl Machine {
         match event {
             FlowEvent::Closed(closed, _) => {
                 for (vmid, close_reason) in closed {
+                    // That is about the guest's earlier episode, which a person has just ended.
+                    if self.unread_request.contains(vmid) {
+                        continue;
+                    }
                     if let CloseReason::LeftToPerson { .. } = close_reason {
                         self.check_may_leave_to_person(*vmid, now);
                     }

@@ -48,6 +48,8 @@ pub struct Machine {
     pub is_service_stopped: bool,
     /// When the last `start --all --onboot` read the node, and when its time is over.
     pub last_request: Option<(Duration, Duration)>,
+    /// The guests of that command, until the service has read its request.
+    pub unread_request: Vec<u32>,
     /// When the service for the latest outage had its quorum.
     pub watched_since: Option<Duration>,
     pub outcome: Outcome,
@@ -149,6 +151,7 @@ impl Machine {
             service_due: Duration::ZERO,
             is_service_stopped: false,
             last_request: None,
+            unread_request: Vec::new(),
             outcome: Outcome::default(),
         }
     }

@@ -201,7 +201,12 @@ impl NodeReader for Process<'_> {
     }
 
     fn request(&self) -> Result<Option<PersonRequest>> {
-        Ok(self.call(|machine| machine.request.clone()))
+        Ok(self.call(|machine| {
+            if machine.service == Some(self.pid) {
+                machine.unread_request.clear();
+            }
+            machine.request.clone()
+        }))
     }
 
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
