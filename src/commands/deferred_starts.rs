@@ -137,11 +137,9 @@ fn announce_allowed_delays(root: &Root, request: &PersonRequest) {
         by_delay.entry(request.time.allowed_delay(by_settings)).or_default().push(vmid);
     }
     for (delay, vmids) in &by_delay {
-        let (time, guests) = (delay_in_words(*delay), listed(vmids));
-        say(
-            "",
-            &format!("these guests are left to you if they are still held up in {time}: {guests}"),
-        );
+        let time = delay_in_words(*delay);
+        let warning = format!("these guests are left to you if they are still held up in {time}");
+        say("", &format!("{warning}: {}", listed(vmids)));
     }
     if by_delay.keys().any(|delay| *delay > LEAST_ALLOWED_DELAY) {
         say("", &Advice::TurnStartOffBeforeReplacing.text());

@@ -241,7 +241,7 @@ fn the_setting_says_when_a_guest_is_left_and_may_change_until_then() {
             node.state.borrow_mut().guest().leave_to_person_after = time.map(secs);
         }
     }
-    let cases: [(fn(&FakeNode), u64); 4] = [
+    let cases: [(fn(&FakeNode), _); 4] = [
         (|_| (), 600),
         (|it| set_in_second(it, 650, Some(900)), 900),
         (|it| set_in_second(it, 200, Some(300)), 300),
