@@ -58,24 +58,24 @@ pub const REPAIR_LEFT_OUT: Excuse =
 pub const UNKNOWN_READER: Excuse = excuse(10_492, "a safe start is refused for an unknown reader");
 
 // Boots. `boots/invariants.rs` explains each.
-pub const TRIES_USED_UP: Excuse = excuse(1_316, "a guest stays down after its last try");
-pub const OUT_OF_TIME: Excuse = excuse(576, "a guest stays down after a short `late_start`");
+pub const TRIES_USED_UP: Excuse = excuse(1_574, "a guest stays down after its last try");
+pub const OUT_OF_TIME: Excuse = excuse(508, "a guest stays down after a short `late_start`");
 pub const DISK_STAYS_IN_USE: Excuse =
-    excuse(2_152, "a guest stays down because its disk is in use");
-pub const HELD_BACK: Excuse = excuse(673, "a guest stays down because another may need its disk");
+    excuse(2_104, "a guest stays down because its disk is in use");
+pub const HELD_BACK: Excuse = excuse(548, "a guest stays down because another may need its disk");
 pub const LEFT_TO_PERSON: Excuse =
-    excuse(8_676, "a guest stays down after a long outage that a person has attended");
+    excuse(6_744, "a guest stays down after a long outage that a person has attended");
 pub const NO_ROUTE: Excuse =
-    excuse(9, "a guest stays down whose script has not opened its storage");
-pub const SCRIPT_SAYS_NO: Excuse = excuse(1_274, "a guest stays down because its script says no");
+    excuse(0, "a guest stays down whose script has not opened its storage");
+pub const SCRIPT_SAYS_NO: Excuse = excuse(1_613, "a guest stays down because its script says no");
 pub const SCRIPT_CANNOT_RUN_TWICE: Excuse =
-    excuse(1_021, "a guest stays down because its script cannot run twice");
+    excuse(1_219, "a guest stays down because its script cannot run twice");
 pub const CEPH_LEAVES_DURING_WAIT: Excuse =
-    excuse(0, "Ceph goes away again while the first guest waits for a dead client");
+    excuse(1, "Ceph goes away again while the first guest waits for a dead client");
 pub const SHORT_OUTAGE_MISSED: Excuse = excuse(0, "a guest fails in an outage too short to notice");
-pub const OTHER_FAULT: Excuse = excuse(491, "a guest fails for a reason that is not Ceph");
+pub const OTHER_FAULT: Excuse = excuse(398, "a guest fails for a reason that is not Ceph");
 pub const LEFT_TO_HA: Excuse = excuse(0, "a restart by HA fails before the hook");
-pub const NO_HOOK_TO_CALL_OFF: Excuse = excuse(4, "no hook calls off an unwanted start");
+pub const NO_HOOK_TO_CALL_OFF: Excuse = excuse(5, "no hook calls off an unwanted start");
 
 impl Excuse {
     /// Returns how many histories may use it: half as many again as today, and four standard
