@@ -57,7 +57,8 @@ pub fn keys() -> impl Iterator<Item = (&'static str, String)> {
 fn possible(key: &str) -> String {
     if let Some((_, seconds, _)) = TIMES.iter().find(|(name, ..)| *name == key) {
         let (least, most) = (seconds.start(), seconds.end());
-        return format!("seconds from {least} to {most}, also as `90s` or `2m`");
+        let examples = if seconds.contains(&90) { "`90s` or `2m`" } else { "`10m` or `2h`" };
+        return format!("seconds from {least} to {most}, also as {examples}");
     }
     let words = match key {
         "mode" => "`off`, `report`, `check`, `repair`",
