@@ -35,7 +35,7 @@ pub struct Attendance {
     pub sign: Option<PersonSign>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PersonSign {
     /// Somebody has typed in the terminal with this name below /dev.
     Terminal(String),

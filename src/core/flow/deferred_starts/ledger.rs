@@ -138,8 +138,9 @@ impl Ledger {
         self.command_seen = None;
     }
 
-    /// Closes the ledger if a command has left it open, which must have ended. Unlike the service,
-    /// a command is never restarted, so the guests that it has not started wait for a person.
+    /// Closes the ledger if a command has left it open. The caller must know that the command has
+    /// ended. Unlike the service, it is never restarted, so the guests that it has not started wait
+    /// for a person.
     pub fn close_after_command(&mut self) {
         if self.command_seen.is_none() {
             return;

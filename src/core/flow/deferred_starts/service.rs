@@ -17,7 +17,7 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Root gets a mail once guests have been waiting for this long. If only their reason changes, the
 /// log repeats it no more often either. Mails about guests that are left to a person are at least
-/// this far apart.
+/// this far apart, except for the last one.
 const LONG_WAIT: Duration = Duration::from_mins(5);
 /// Root gets a mail once a failed reading has kept ready guests down for this long.
 const LONG_DOUBT: Duration = Duration::from_mins(1);
@@ -157,10 +157,10 @@ impl Service {
             ServiceFacts { began, watcher_grace, was_ceph_late, is_time_over, unread_sign };
         let mut decision = Round { before, checked, disks, units, node, now, service }.decide();
 
-        // Write the ledger first, so that reports and requests are remembered after a crash.
         if let Some(seen) = &mut decision.node.ledger.command_seen {
             *seen = now;
         }
+        // Write the ledger first, so that reports and requests are remembered after a crash.
         world.write_ledger(&decision.node.ledger)?;
         self.last_decision = now;
         for (vmid, error) in &decision.failed {
