@@ -166,7 +166,7 @@ fn a_terminal_leaves_a_late_guest_to_its_user() {
         vmid,
         &format!("a key was pressed in the terminal {}", login.terminal),
     );
-    for screen in [idle.screen(), login.screen()] {
+    for screen in [boot.await_screen(&idle), boot.await_screen(&login)] {
         assert!(screen.contains("\nMessage from rbd-preflight on pve1:\r"), "{screen}");
         assert!(in_one_line(&screen).contains(COMMAND), "{screen}");
     }
@@ -242,7 +242,7 @@ fn the_notice_neither_controls_a_terminal_nor_waits_for_a_paused_one() {
     boot.pass_five_minutes(&[vmid]);
     boot.await_end();
     assert_eq!(boot.subjects(), [format!("guest {vmid} waits for you")]);
-    let screen = open.screen();
+    let screen = boot.await_screen(&open);
     assert!(screen.contains("b@pve") && !screen.contains('\x1b'), "{screen:?}");
     assert!(!paused.screen().contains("Message from"));
 }
@@ -283,8 +283,10 @@ fn the_person_gets_one_mail_at_once_and_one_at_the_end() {
             *delay_of(ledger, vmid) = json!({ "ShortUntil": long_ago });
             ledger["waiting_since"] = long_ago;
         });
-        boot.wait_for("the guest to be left", |boot| {
-            boot.said().contains(&format!("guest {vmid} stays down"))
+        // The log's line comes before the mail, which the next restart must not cut short.
+        boot.wait_for("the guest to be reported", |boot| {
+            let ledger: Value = serde_json::from_str(&boot.read(LEDGER)).unwrap();
+            ledger["entries"][vmid.to_string()]["state"]["Closed"]["is_reported"] == true
         });
     }
     boot.await_end();
@@ -292,7 +294,7 @@ fn the_person_gets_one_mail_at_once_and_one_at_the_end() {
     let first = format!("guest {} waits for you", guests[0]);
     assert_eq!(subjects, [first.as_str(), "3 guests wait for you"], "{mails}");
     assert!(!mails.contains("will be started automatically"), "{mails}");
-    assert_eq!(login.screen().matches("Message from").count(), 2);
+    assert_eq!(boot.await_screen(&login).matches("Message from").count(), 2);
 }
 
 #[test]
@@ -300,12 +302,12 @@ fn a_guest_with_a_longer_time_comes_back_although_somebody_has_stepped_in() {
     let mut boot = Boot::with_short_checks();
     let [usual, patient, late] = [(); 3].map(|()| boot.guest("order=1,up=0"));
     let settings = format!(
-        "guests:\n  {patient}: {{leave_to_person_after: 10m}}\n  \
+        "guests:\n  {patient}: {{leave_to_person_after: 30m}}\n  \
             {late}: {{leave_to_person_after: 6m}}\n"
     );
     boot.node.append("/etc/rbd-preflight/config.yaml", &settings);
     boot.miss_ceph(&[usual, patient, late], &[]);
-    assert!(boot.log("qmstart").contains("unless that takes more than 10 minutes and somebody"));
+    assert!(boot.log("qmstart").contains("unless that takes more than 30 minutes and somebody"));
     let _login = boot.step_in();
     boot.pass_minutes(7, &[usual, patient, late]);
     boot.wait_for("the mail", |boot| boot.mails().contains(COMMAND));
@@ -313,7 +315,7 @@ fn a_guest_with_a_longer_time_comes_back_although_somebody_has_stepped_in() {
     boot.await_end();
     let mails = boot.mails();
     assert!(mails.contains("held up for more than 6 minutes"), "{mails}");
-    assert!(mails.contains("once it has been held up for 10 minutes"), "{mails}");
+    assert!(mails.contains("once it has been held up for 30 minutes"), "{mails}");
     assert_eq!(boot.subjects().last().unwrap(), "2 guests wait for you");
 }
 
@@ -375,7 +377,7 @@ fn a_watched_boot_brings_its_guests_back_in_the_first_five_minutes() {
     let login = boot.step_in();
     boot.await_rounds(2);
     boot.recover(&[vmid]);
-    assert!(boot.mails().is_empty() && !login.screen().contains("Message from"));
+    assert!(boot.mails().is_empty() && !boot.await_screen(&login).contains("Message from"));
 }
 
 #[test]

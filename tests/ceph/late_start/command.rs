@@ -195,7 +195,8 @@ fn a_check_that_has_only_failed_does_not_call_the_disks_ready() {
     // Ceph gets three quarters of it for the login, and again for the image.
     boot.node.write("/etc/rbd-preflight/config.yaml", "check_deadline: 48\n");
     let mut command = boot.begin_command(&[]);
-    std::thread::sleep(Duration::from_secs(16));
+    // The login has to take between 12 s and 36 s.
+    std::thread::sleep(Duration::from_secs(24));
     boot.node.lab.resume("mon");
     boot.wait_for("the check", |boot| boot.read("/command.log").contains("asking Proxmox VE"));
     boot.node.lab.resume("all");

@@ -64,6 +64,14 @@ impl Boot {
         login
     }
 
+    /// Returns the screen once all that was written to the terminal so far has arrived there.
+    pub(super) fn await_screen(&self, login: &Login) -> String {
+        let mark = format!("# {}", new_vmid());
+        login.press(&format!("{mark}\n"));
+        self.wait_for("the terminal's echo", |_| login.screen().contains(&mark));
+        login.screen()
+    }
+
     /// Logs in and types a command.
     pub(super) fn step_in(&self) -> Login {
         let login = self.log_in();
