@@ -382,6 +382,17 @@ pub fn left_to_person() -> NodeReading {
     node
 }
 
+/// Release 0.4.0 rejects a time there, and somebody may go back to it before the next boot.
+#[test]
+fn a_guest_that_was_left_to_a_person_is_stored_with_its_time_only_if_that_is_longer() {
+    for (seconds, has_time) in [(300, false), (600, true)] {
+        let reason = left_after(terminal(), seconds);
+        let stored = serde_json::to_string(&reason).unwrap();
+        assert_eq!(stored.contains("after"), has_time, "{stored}");
+        assert_eq!(serde_json::from_str::<CloseReason>(&stored).unwrap(), reason);
+    }
+}
+
 #[test]
 fn the_tries_of_ha_are_one_outage_until_the_guest_has_run() {
     for has_run in [false, true] {

@@ -47,6 +47,13 @@ fn the_command_is_a_sign_and_begins_the_guests_time_anew() {
     }
 }
 
+/// The service is in the middle of a check when the request comes.
+#[test]
+fn the_guests_time_counts_from_the_request_although_the_service_sees_it_later() {
+    let node = FakeNode { now: secs(130).into(), ..node() };
+    assert_eq!(served_by_service(node, confirmed(900, false)).0, [400]);
+}
+
 #[test]
 fn an_explicit_deadline_lengthens_the_guests_time_and_limits_the_run() {
     let with_setting = || {
