@@ -12,7 +12,8 @@ import uuid
 
 import pve
 import qemu
-from pve import Died
+import tree
+from tree import Died
 
 # The keys of a container that tests use, without their numbers.
 CONTAINER_KEYS = ("arch", "cores", "dev", "features", "hookscript", "hostname", "lock", "memory", "meta", "mp", "net",
@@ -40,7 +41,7 @@ class Tool:
         """Returns the main section's notes, settings and raw lines, and the other sections'
         text.
         """
-        text = pve.read(self.file(vmid))
+        text = tree.read(self.file(vmid))
         if text is None:
             raise Died(f"Configuration file 'nodes/{pve.node()}/{self.directory}/{vmid}.conf' does not exist")
         main, header, others = text.partition("\n[") if not text.startswith("[") else ("", "[", text[1:])
@@ -85,7 +86,7 @@ class Tool:
             pve.check_hookscript(script)
         with self.lock(vmid):
             notes, conf, raw, others = self.load(vmid)
-            if digest not in (None, hashlib.sha1(pve.read(self.file(vmid)).encode()).hexdigest()):
+            if digest not in (None, hashlib.sha1(tree.read(self.file(vmid)).encode()).hexdigest()):
                 raise Died("detected modified configuration - file changed by other user? Try again.")
             self.check_lock(conf)
             for key, line in disks.items():
@@ -131,8 +132,8 @@ class Tool:
         return f"/var/run/{self.directory}/{vmid}.pid"
 
     def pid(self, vmid):
-        text = pve.read(self.pid_file(vmid), "")
-        return int(text) if text and pve.alive(text.strip()) else None
+        text = tree.read(self.pid_file(vmid), "")
+        return int(text) if text and tree.alive(text.strip()) else None
 
     def status(self, vmid):
         self.load(vmid)
@@ -198,7 +199,7 @@ class Tool:
         The first line of ROOT/fakes.fail/VMID is the number of times to fail, and the rest is the
         error message. Any text before a `---` line is printed first, like QEMU's own output.
         """
-        often, _, message = pve.read(f"/fakes.fail/{vmid}", "0").partition("\n")
+        often, _, message = tree.read(f"/fakes.fail/{vmid}", "0").partition("\n")
         if int(often) > 0:
             pve.write(f"/fakes.fail/{vmid}", f"{int(often) - 1}\n{message}")
             printed, dies, words = message.partition("---\n")
@@ -214,7 +215,7 @@ class Tool:
         if qemu.is_real():
             qemu.start(vmid, conf)
             return
-        if os.path.exists(script := pve.at(f"/fakes.qemu/{vmid}")):
+        if os.path.exists(script := tree.at(f"/fakes.qemu/{vmid}")):
             if code := subprocess.run([script], check=False).returncode:
                 raise Died(f"start failed: QEMU exited with code {code}")
             pve.link_process(self.pid(vmid))
@@ -226,7 +227,7 @@ class Tool:
         pve.link_process(child.pid)
         self.set_sockets(vmid, pve.LISTENING)
         # With ROOT/fakes.hang/VMID, this one start times out, and leaves its QEMU behind.
-        if os.path.exists(hang := pve.at(f"/fakes.hang/{vmid}")):
+        if os.path.exists(hang := tree.at(f"/fakes.hang/{vmid}")):
             os.unlink(hang)
             raise Died(f"start failed: command '/usr/bin/kvm -id {vmid}' failed: got timeout")
 
@@ -246,11 +247,11 @@ class Tool:
             self.set_sockets(vmid, pve.LISTENING, pve.CONNECTED)
             pve.exec_hookscript(conf, vmid, "pre-stop")
             os.kill(pid, signal.SIGKILL)
-            while pve.alive(pid):
+            while tree.alive(pid):
                 time.sleep(0.02)
-            os.unlink(pve.at(self.pid_file(vmid)))
-            if os.path.islink(pve.at(f"/proc/{pid}")):
-                os.unlink(pve.at(f"/proc/{pid}"))
+            os.unlink(tree.at(self.pid_file(vmid)))
+            if os.path.islink(tree.at(f"/proc/{pid}")):
+                os.unlink(tree.at(f"/proc/{pid}"))
             # The connections of this task and of lxc-stop last until the hook has ended.
             self.set_sockets(vmid, pve.CONNECTED, pve.CONNECTED)
             pve.exec_hookscript(self.apply_pending(vmid), vmid, "post-stop", by_lxc=self.kind == "pct")
@@ -259,7 +260,7 @@ class Tool:
     def destroy(self, vmid):
         """Deletes the config. Like Proxmox VE, it leaves files that it does not know about."""
         self.load(vmid)
-        os.unlink(pve.at(self.file(vmid)))
+        os.unlink(tree.at(self.file(vmid)))
 
     def clone(self, vmid, new):
         """Copies the config with its hookscript, but without snapshots. A VM gets a new UUID."""

@@ -3,24 +3,18 @@
 The fakes work on the tree at RBD_PREFLIGHT_ROOT. They are based on the behaviour of Proxmox VE 9
 (its output, locks and exit codes), not on its code. README.md lists what was compared with the real
 programs.
-
-Each fake logs its arguments to ROOT/fakes.log, along with the start and end of every hookscript.
-Any call logged between those two lines was made by the hookscript.
 """
 
 import fcntl
 import json
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
 import time
 
-ROOT = os.environ.get("RBD_PREFLIGHT_ROOT", "")
-if ROOT in ("", "/"):
-    sys.exit("RBD_PREFLIGHT_ROOT is not set: this is a stand-in for tests, not Proxmox VE")
+from tree import Died, at, log, read
 
 OF_9_2: dict[str, tuple[int, ...]] = {
     "libpve-storage-perl": (9, 1, 7),
@@ -28,26 +22,6 @@ OF_9_2: dict[str, tuple[int, ...]] = {
     "pve-container": (6, 1, 10),
     "qemu-server": (9, 2, 6),
 }
-
-
-class Died(Exception):
-    """Like Perl's die: prints a message to stderr, and exits with the current errno or 255."""
-
-    def __init__(self, message, code=255):
-        super().__init__(message)
-        self.code = code
-
-
-def at(path):
-    return os.path.join(ROOT, path.lstrip("/"))
-
-
-def read(path, default=None):
-    try:
-        with open(at(path), encoding="utf-8", errors="surrogateescape") as file:
-            return file.read()
-    except FileNotFoundError:
-        return default
 
 
 def write(path, text):
@@ -62,11 +36,6 @@ def write(path, text):
     with open(new, "w", encoding="utf-8", errors="surrogateescape") as file:
         file.write(text)
     os.rename(new, at(path))
-
-
-def log(line):
-    with open(at("/fakes.log"), "a", encoding="utf-8") as file:
-        file.write(line + "\n")
 
 
 def has_quorum():
@@ -92,18 +61,6 @@ def node():
     """
     local = at("/etc/pve/local")
     return os.path.basename(os.readlink(local)) if os.path.islink(local) else os.uname().nodename.split(".")[0]
-
-
-def main(run):
-    """Runs a fake. If it raises Died, prints the message to stderr and exits with its code."""
-    name = os.path.basename(sys.argv[0])
-    log(shlex.join([name] + sys.argv[1:]))
-    try:
-        run(sys.argv[1:])
-    except Died as died:
-        sys.stdout.flush()
-        print(died, file=sys.stderr)
-        sys.exit(died.code)
 
 
 def storages():
@@ -371,15 +328,6 @@ def ha_state(sid):
         elif section == sid and words[:1] == ["state"]:
             state = words[1]
     return state
-
-
-def alive(pid):
-    """Whether the process exists and is not a zombie, which has an empty command line."""
-    try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
-            return bool(file.read())
-    except OSError:
-        return False
 
 
 def manager_status():

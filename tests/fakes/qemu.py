@@ -12,7 +12,8 @@ import socket
 import subprocess
 
 import pve
-from pve import Died
+import tree
+from tree import Died
 
 Config = dict[str, str]
 
@@ -35,7 +36,7 @@ class Volume:
         self.monitors = re.split(r"[,; ]+", self.section["monhost"]) if "monhost" in self.section else []
         self.user = self.section.get("username", "admin")
         self.keyring = existing(f"/etc/pve/priv/ceph/{storage}.keyring")
-        self.conf = existing(f"/etc/pve/priv/ceph/{storage}.conf") if self.monitors else pve.at("/etc/pve/ceph.conf")
+        self.conf = existing(f"/etc/pve/priv/ceph/{storage}.conf") if self.monitors else tree.at("/etc/pve/ceph.conf")
         self.authentication = "cephx" if self.keyring else "none"
 
     def path(self) -> str:
@@ -83,7 +84,7 @@ class Volume:
 
     def goes_by_conf(self) -> bool:
         """Whether `rbd` is left to find the authentication in the own cluster's ceph.conf."""
-        is_set = re.search(r"(?m)^\s*auth_client_required *= *\S", pve.read("/etc/pve/ceph.conf", ""))
+        is_set = re.search(r"(?m)^\s*auth_client_required *= *\S", tree.read("/etc/pve/ceph.conf", ""))
         return bool(is_set) and not self.monitors and pve.installed("libpve-storage-perl") >= (9, 1, 12)
 
     def rbd(self, *arguments: str) -> None:
@@ -101,7 +102,7 @@ class Volume:
 
 
 def existing(path: str) -> str | None:
-    return pve.at(path) if os.path.exists(pve.at(path)) else None
+    return tree.at(path) if os.path.exists(tree.at(path)) else None
 
 
 def server(monitor: str) -> dict[str, str]:
@@ -148,7 +149,7 @@ def disk_options(conf: Config) -> list[str]:
 
 def is_real() -> bool:
     """Whether starts run a real QEMU, with the firmware of tests/lab/guest at ROOT/fakes.rom."""
-    return os.path.exists(pve.at("/fakes.rom"))
+    return os.path.exists(tree.at("/fakes.rom"))
 
 
 def write_cloudinit(conf: Config) -> None:
@@ -170,7 +171,7 @@ def set_cache_policy(efi_disk: Volume) -> None:
 
 def resume(vmid: int) -> None:
     with socket.socket(socket.AF_UNIX) as monitor:
-        monitor.connect(pve.at(f"/var/run/qemu-server/{vmid}.qmp"))
+        monitor.connect(tree.at(f"/var/run/qemu-server/{vmid}.qmp"))
         monitor.sendall(b'{"execute":"qmp_capabilities"}{"execute":"cont","id":"last"}')
         for line in monitor.makefile():
             if json.loads(line).get("id") == "last":
@@ -188,9 +189,9 @@ def start(vmid: int, conf: Config, paused: bool = False) -> None:
             set_cache_policy(volume)
     # The guest has no memory to load, so the saved state is only opened.
     saved = volumes(conf, "vmstate")
-    run = pve.at("/var/run/qemu-server")
+    run = tree.at("/var/run/qemu-server")
     command = ["qemu-system-x86_64", "-accel", "tcg", "-m", "16", "-nodefaults", "-display", "none", "-daemonize"]
-    command += ["-bios", pve.at("/fakes.rom"), "-debugcon", f"file:{pve.at(f'/run/lab-guest.{vmid}')}"]
+    command += ["-bios", tree.at("/fakes.rom"), "-debugcon", f"file:{tree.at(f'/run/lab-guest.{vmid}')}"]
     command += ["-chardev", f"socket,id=qmp,path={run}/{vmid}.qmp,server=on,wait=off", "-mon", "chardev=qmp,mode=control"]
     command += ["-pidfile", f"/var/run/qemu-server/{vmid}.pid", *disk_options(conf)]
     if paused:
@@ -200,9 +201,9 @@ def start(vmid: int, conf: Config, paused: bool = False) -> None:
     # Ceph 20.2.4 no longer knows `auth_supported`. Every release knows the option that replaces it.
     command = [word.replace(":auth_supported=", ":auth_client_required=") for word in command]
     # A VM is known by the path of its pid file, so QEMU gets the tree's /run.
-    with_run = ["unshare", "--mount", "sh", "-euc", 'mount --bind "$0" /run; exec "$@"', pve.at("/run")]
+    with_run = ["unshare", "--mount", "sh", "-euc", 'mount --bind "$0" /run; exec "$@"', tree.at("/run")]
     if code := subprocess.run([*with_run, *command], check=False).returncode:
         raise Died(f"start failed: QEMU exited with code {code}")
-    pve.link_process(int(pve.read(f"/run/qemu-server/{vmid}.pid")))
+    pve.link_process(int(tree.read(f"/run/qemu-server/{vmid}.pid")))
     for volume in saved:
         volume.rbd("snap", "ls", volume.image)

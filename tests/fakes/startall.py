@@ -7,7 +7,8 @@ import subprocess
 import time
 
 import pve
-from pve import Died
+import tree
+from tree import Died
 
 KINDS = {"qemu-server": "qm", "lxc": "pct"}
 # A guest without an order comes last.
@@ -16,7 +17,7 @@ LAST = 1 << 32
 
 def settings(directory, vmid):
     """Returns the main section of a guest's config, or None if the guest is not on this node."""
-    text = pve.read(f"/etc/pve/nodes/{pve.node()}/{directory}/{vmid}.conf")
+    text = tree.read(f"/etc/pve/nodes/{pve.node()}/{directory}/{vmid}.conf")
     lines = [] if text is None else text.split("\n[")[0].splitlines()
     return None if text is None else {key: value.strip() for key, _, value in (line.partition(":") for line in lines)}
 
@@ -25,15 +26,15 @@ def without_ha():
     """Returns the guests on this node that HA does not manage."""
     vmids = []
     for directory, kind in (("qemu-server", "vm"), ("lxc", "ct")):
-        place = pve.at(f"/etc/pve/nodes/{pve.node()}/{directory}")
+        place = tree.at(f"/etc/pve/nodes/{pve.node()}/{directory}")
         names = [name.removesuffix(".conf") for name in os.listdir(place)] if os.path.isdir(place) else []
         vmids += [int(vmid) for vmid in names if pve.ha_state(f"{kind}:{vmid}") in (None, "ignored")]
     return vmids
 
 
 def running(directory, vmid):
-    pid = (pve.read(f"/var/run/{directory}/{vmid}.pid") or "").strip()
-    return bool(pid) and pve.alive(pid)
+    pid = (tree.read(f"/var/run/{directory}/{vmid}.pid") or "").strip()
+    return bool(pid) and tree.alive(pid)
 
 
 def wanted(vmids):
@@ -53,10 +54,10 @@ def wanted(vmids):
 def remove_backup_locks():
     """Removes the locks left by interrupted backups from all guests on the node."""
     for directory in KINDS:
-        place = pve.at(f"/etc/pve/nodes/{pve.node()}/{directory}")
+        place = tree.at(f"/etc/pve/nodes/{pve.node()}/{directory}")
         for name in os.listdir(place) if os.path.isdir(place) else []:
             path = f"/etc/pve/nodes/{pve.node()}/{directory}/{name}"
-            text = pve.read(path, "")
+            text = tree.read(path, "")
             if "lock: backup\n" in text:
                 pve.write(path, text.replace("lock: backup\n", ""))
 
@@ -65,7 +66,7 @@ def start_guest(directory, tool, vmid, delay, children):
     if running(directory, vmid):
         return
     print(f"Starting {'VM' if tool == 'qm' else 'CT'} {vmid}", flush=True)
-    begun, workers = time.monotonic(), int(pve.read("/max-workers", "4"))
+    begun, workers = time.monotonic(), int(tree.read("/max-workers", "4"))
     children.append(subprocess.Popen([tool, "start", str(vmid)], stdin=subprocess.DEVNULL,
                                      stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
     # The delay counts from the beginning of the start.
@@ -82,7 +83,7 @@ def await_order(children: list[subprocess.Popen[bytes]]) -> None:
         child.wait()
     if children:
         time.sleep(1)
-    while pve.read("/slow-bulk-start") is not None:
+    while tree.read("/slow-bulk-start") is not None:
         time.sleep(0.2)
 
 
@@ -101,11 +102,11 @@ def start(orders):
 
 def is_late(unit):
     """Whether the boot's pvesh holds back its last log line, as ROOT/late-last-line requests."""
-    return unit == "pve-guests.service" and pve.read("/late-last-line") is not None
+    return unit == "pve-guests.service" and tree.read("/late-last-line") is not None
 
 
 def log_end(worker, line):
-    for log in glob.glob(pve.at(f"/var/log/pve/tasks/*/UPID:*:{worker:08X}:*:startall:*")):
+    for log in glob.glob(tree.at(f"/var/log/pve/tasks/*/UPID:*:{worker:08X}:*:startall:*")):
         with open(log, "a", encoding="utf-8") as file:
             file.write(line)
 
@@ -117,7 +118,7 @@ def work(vmids, unit):
 
     signal.signal(signal.SIGTERM, interrupt)
     with pve.Task("startall", "", unit, logs_end=not is_late(unit)):
-        if not pve.read("/backup-runs"):
+        if not tree.read("/backup-runs"):
             remove_backup_locks()
         start(wanted(vmids))
 
@@ -151,7 +152,7 @@ def stop(upid):
     worker = int(upid.split(":")[2], 16)
     os.kill(worker, signal.SIGTERM)
     until = time.monotonic() + 5
-    while pve.alive(worker) and time.monotonic() < until:
+    while tree.alive(worker) and time.monotonic() < until:
         time.sleep(0.05)
-    if pve.alive(worker):
+    if tree.alive(worker):
         os.kill(worker, signal.SIGKILL)
