@@ -201,7 +201,8 @@ impl Lab {
 
     /// Runs `ceph`, which must succeed.
     pub fn ceph(&self, arguments: &[&str]) -> String {
-        succeed(&mut self.limited("ceph", arguments))
+        let ceph = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/quick-ceph");
+        succeed(&mut self.limited(ceph, arguments))
     }
 
     /// Runs `rados`, which must succeed.
