@@ -75,9 +75,9 @@ open_lab() {
 }
 
 # exec_in_net COMMAND...: execs the command in the network of the lab's Ceph. in_net runs it there
-# in a subshell.
+# in a subshell, and returns first if it fails: else a trap would write to the command's log.
 exec_in_net() {
     if [ -n "${NETNS:-}" ]; then exec nsenter --net="/run/netns/$NETNS" -- "$@"; fi
     exec "$@"
 }
-in_net() { (exec_in_net "$@"); }
+in_net() { (exec_in_net "$@") || return; }
