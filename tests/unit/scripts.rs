@@ -102,6 +102,7 @@ impl Project {
         command.env("PATH", path).env("REAL_CARGO", env!("CARGO")).env("PLANTED", "");
         command.env_remove("CARGO_TARGET_DIR").env_remove("RBD_PREFLIGHT_NEW_SEEDS");
         command.env_remove("RBD_PREFLIGHT_THOROUGH");
+        command.env("XDG_CACHE_HOME", self.0.path().join("cache"));
         command
     }
 
@@ -118,6 +119,19 @@ impl Project {
         let said = String::from_utf8(output.stdout).unwrap();
         assert!(!output.status.success() && said.contains(words), "{script}: {said}");
     }
+}
+
+#[test]
+fn only_a_new_clone_uses_the_cache_of_ci() {
+    let project = Project::new();
+    let exists = |path| project.0.path().join(path).exists();
+    project.assert_green("mkdir -p cache/rbd-preflight-ci/{emulated,roots/sid}; .ci/run");
+    assert!(exists("cache/rbd-preflight-ci/roots/sid") && exists("cache/rbd-preflight-ci/debug"));
+    assert!(!exists("cache/rbd-preflight-ci/times"));
+    project.assert_green("grep -q 'cargo clean --quiet --workspace$' calls");
+
+    project.assert_green(".ci/run");
+    assert!(exists("target/debug") && !exists("target/roots"));
 }
 
 #[test]
