@@ -75,9 +75,11 @@ open_lab() {
 }
 
 # exec_in_net COMMAND...: execs the command in the network of the lab's Ceph. in_net runs it there
-# in a subshell, and returns first if it fails: else a trap would write to the command's log.
+# in a subshell.
 exec_in_net() {
     if [ -n "${NETNS:-}" ]; then exec nsenter --net="/run/netns/$NETNS" -- "$@"; fi
     exec "$@"
 }
+# Without `return`, `set -e` would end the shell in here, and the message of an EXIT trap would go
+# wherever the caller has redirected the command's output.
 in_net() { (exec_in_net "$@") || return; }
